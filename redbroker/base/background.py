@@ -1,6 +1,7 @@
 """Tasks that run in the background: who keeps them, and how they stop."""
 
 import asyncio
+import contextlib
 import contextvars
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
@@ -8,7 +9,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout, wait_for_event
 
 log = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ class Bookkeeping:
 
     async def _run(self, step: Step, previous: asyncio.Task[None] | None, delay_s: float) -> None:
         try:
-            async with timeout(STEP_S):
+            async with asyncio.timeout(STEP_S):
                 if delay_s:
                     await wait_for_event(self._skips_delays, delay_s)
                 if previous is not None:
@@ -190,3 +190,10 @@ async def run_until_first_ends(*awaitables: Awaitable[Any]) -> None:
             task.result()
     finally:
         await cancel_and_wait(*tasks)
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
+    """Wait until the event is set, or `timeout_s` has passed."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()

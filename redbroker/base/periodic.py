@@ -16,8 +16,8 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
+from redbroker.base.background import wait_for_event
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import wait_for_event
 
 log = logging.getLogger("redbroker.client.periodic")  # programs set the level of the SDK with `redbroker.client`
 

@@ -15,7 +15,6 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.base.background import Bookkeeping
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import RateLimitedLog, Reminders
-from redbroker.base.timeouts import timeout
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, ResourceType
 from redbroker.broker.logins.login import Login, Logins
@@ -135,7 +134,7 @@ class Broker:
         Handlers use `RequestContext.delay`, which also asks for the client's permission again.
         """
         # The timeout has no deadline at first. `end_waits` cancels the wait by moving the deadline to 0, in the past.
-        scope = timeout(None)
+        scope = asyncio.timeout(None)
         try:
             async with scope:
                 if self.draining.is_set():

@@ -4,6 +4,7 @@ Any client may choose the name of a group, and a shell evaluates what it complet
 not offered. Completion never starts an embedded storage, asks for a password, or prints an error.
 """
 
+import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable
@@ -12,7 +13,6 @@ from typing import TYPE_CHECKING
 import typer
 
 from redbroker.admin.reports import catalog
-from redbroker.base.timeouts import timeout
 from redbroker.cli import login
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import run_with_cluster
@@ -73,7 +73,7 @@ def _find_completions(ctx: typer.Context, incomplete: str, load_names: NameLoade
     """Return the sorted names that begin with `incomplete` and are safe in a shell. After any error, return none."""
 
     async def load_in_time(cluster: Cluster) -> Iterable[str]:
-        async with timeout(TIMEOUT_MS / 1_000):
+        async with asyncio.timeout(TIMEOUT_MS / 1_000):
             return await load_names(cluster)
 
     logging.disable()  # log lines would appear in the middle of the command line

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, parse_wait_s, to_ms
-from redbroker.base.timeouts import timeout
 
 SLEEP_S_MAX = 60.0
 """`sleep_until` reads the clock again after this time, because the system's clock may have been set."""
@@ -30,7 +29,7 @@ class Clock:
 
     def timeout(self, seconds: float | None) -> AbstractAsyncContextManager[asyncio.Timeout]:
         """Return an `async with` block that raises TimeoutError after `seconds` on this clock. None means no limit."""
-        return timeout(seconds)
+        return asyncio.timeout(seconds)
 
     async def sleep(self, seconds: float) -> None:
         """Wait for `seconds` on this clock."""
@@ -87,7 +86,7 @@ class ManualClock(Clock):
 
     @contextlib.asynccontextmanager
     async def timeout(self, seconds: Duration | None) -> AsyncIterator[asyncio.Timeout]:
-        async with timeout(None) as scope:
+        async with asyncio.timeout(None) as scope:
             if seconds is not None:
                 self._timeouts[scope] = self._compute_due_ms(seconds)
             try:

@@ -16,7 +16,6 @@ from redbroker.admin.doctor.exposure import check_settings
 from redbroker.admin.doctor.findings import RECORDS_LOST, Finding, examine, group_alike_findings
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
-from redbroker.base.timeouts import timeout
 from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
@@ -84,7 +83,7 @@ class Checkup:
             self._check_requested.set()
         if not self._has_findings_for(state, VALID_S):
             with contextlib.suppress(TimeoutError):
-                async with timeout(wait_s):
+                async with asyncio.timeout(wait_s):
                     await self._check_ended.wait()
         return self._findings if self._has_findings_for(state, VALID_S) else None
 

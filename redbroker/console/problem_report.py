@@ -17,7 +17,6 @@ from redbroker.admin.reports.problems.storage_state import Master, StorageState,
 from redbroker.admin.reports.service_facts import NO_FACTS, ServiceFacts, load_service_facts
 from redbroker.admin.reports.services import build_service_map
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.console.context import get_console, get_user
 
 if TYPE_CHECKING:
@@ -135,7 +134,7 @@ async def _load_shared_work(
 
 async def _read_within(wait_s: float, reading: Awaitable[T]) -> T | None:
     with contextlib.suppress(KafkaError, TimeoutError):
-        async with timeout(wait_s):
+        async with asyncio.timeout(wait_s):
             return await reading
     return None
 

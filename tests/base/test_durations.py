@@ -21,7 +21,6 @@ import pytest
 import redbroker
 from redbroker import KafkaError, RedBroker, Retry, SettingsError, TryAgain, hopping, session, sliding, tumbling
 from redbroker.base.durations import parse_event_start, parse_start_time, parse_wait_s, to_ms, to_seconds
-from redbroker.base.timeouts import timeout
 from redbroker.client import blocking, keywords
 from redbroker.client.clock import ManualClock
 from redbroker.client.config import STORAGE_SETTINGS, build_configs
@@ -272,7 +271,7 @@ def client_wait(call: str, name: str, duration: Any) -> float:
     is_poll = method.startswith("get")
     spy = mock.patch(
         f"redbroker.client.{module.get(method, 'producer.producer')}.timeout",
-        side_effect=lambda seconds: timeout(0 if is_poll else seconds),
+        side_effect=lambda seconds: asyncio.timeout(0 if is_poll else seconds),
     )
     client = getattr(blocking if is_blocking else redbroker, kind)(**({"group_id": "g"} if kind == "Consumer" else {}))
 

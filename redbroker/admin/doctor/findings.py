@@ -1,5 +1,6 @@
 """What `redbroker doctor` finds: risks in the settings of Redis and of the workers."""
 
+import asyncio
 import contextlib
 import time
 from collections.abc import Iterable, Sequence
@@ -22,7 +23,6 @@ from redbroker.admin.reports.problem_rows import Problem, select_pressing
 from redbroker.admin.reports.problems.storage import FORGET_LOSSES, find_expiring_certificates, summarize_losses
 from redbroker.admin.rules import check_rules
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine import Engine
 from redbroker.engine.health.findings import Finding
 from redbroker.engine.log.survey import LogSurvey
@@ -167,7 +167,7 @@ async def _begin_survey(engine: Engine) -> LogSurvey:
     """Return the survey that the checks of lost records, lags and dead letters share."""
     survey = LogSurvey(engine.log, engine.status)
     with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
-        async with timeout(CHECK_S):
+        async with asyncio.timeout(CHECK_S):
             groups = await engine.groups.list()
             await survey.skip_unwritten_retries(engine.topics.all(), [group.name for group in groups])
     return survey

@@ -1,11 +1,11 @@
 """The records that Redis has lost, as `redbroker doctor` reports them."""
 
+import asyncio
 import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.health.losses import SHOWN_DAYS, Loss
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ async def find_losses(engine: Engine, survey: LogSurvey | None = None) -> list[L
     """
     if survey is None or not survey.has_extents:
         with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
-            async with timeout(CHECK_S):
+            async with asyncio.timeout(CHECK_S):
                 groups = await engine.groups.list()
                 await engine.lags.read([group.name for group in groups], partitions_max=PARTITIONS_MAX, survey=survey)
     await engine.log.loss_watch.finish(CHECK_S)

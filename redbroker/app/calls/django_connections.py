@@ -5,13 +5,13 @@ again after the database was restarted. The first query of a call also checks th
 in web requests: each thread has its own, so a job could otherwise find a broken one in each attempt.
 """
 
+import asyncio
 import logging
 import sys
 from collections.abc import Callable
 from typing import Any
 
 from redbroker.base.periodic import repeat
-from redbroker.base.timeouts import timeout
 
 log = logging.getLogger("redbroker.client.app.app")
 
@@ -94,7 +94,7 @@ class SharedConnections:
                 close()
 
         try:
-            async with timeout(CLOSE_TIMEOUT_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await sync_to_async(close_if_idle)()
         except Exception as error:  # no reason to stop the app: the next call checks the connections again
             log.debug("Django's connections were not closed: %r", error)

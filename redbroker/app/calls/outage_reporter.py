@@ -5,10 +5,10 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from redbroker.base.background import wait_for_event
 from redbroker.base.error_text import hide_secrets
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
-from redbroker.base.timeouts import wait_for_event
 from redbroker.engine.reports.outage_reports import REFRESH_S, ReportedOutage, encode_report
 
 if TYPE_CHECKING:

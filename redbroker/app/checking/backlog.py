@@ -1,5 +1,6 @@
 """Decodes the records that the groups and queues of an app have not handled yet, as its handlers would."""
 
+import asyncio
 import base64
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,7 +17,6 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.reports.progress import select_retry_topics_of
 from redbroker.app.handlers.processor import decode_with_type
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.failure_headers import parse_history
@@ -255,7 +255,7 @@ async def load_schemas(topic: TypedTopic[Any, Any], records: Sequence[ConsumerRe
     """Load the schemas that these records name. Raises KafkaError if the registry does not respond."""
     for schema in topic.schemas:
         try:
-            async with timeout(REGISTRY_WAIT_S):
+            async with asyncio.timeout(REGISTRY_WAIT_S):
                 await schema.load(records)
         except TimeoutError:
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The schema registry does not respond.") from None

@@ -33,7 +33,6 @@ from redbroker.app.handlers.backlog import NO_OFFSET
 from redbroker.app.handlers.done_notes import DELIVERY_CHARACTERS, METADATA_MAX, DoneNotes
 from redbroker.app.handlers.fast_recovery import RunningRange
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.metadata.configs import METADATA_MIN
@@ -375,7 +374,7 @@ class SubscriptionCommits:
             if commits.has_commit(partition) and commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET
         ]
         try:
-            async with timeout(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 for partition in reset_partitions:
                     inherited[partition] = await self._load_deliveries(partition)
         except (KafkaError, TimeoutError) as error:

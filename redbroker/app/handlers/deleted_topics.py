@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import DueStep
-from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
@@ -71,7 +70,7 @@ class DeletedTopics:
         names = self._watched.keys() & {partition.topic for partition in partitions}
         if any(self._count_unfinished(self._watched[name]) for name in names):
             with contextlib.suppress(KafkaError, TimeoutError):
-                async with timeout(RELOAD_S):
+                async with asyncio.timeout(RELOAD_S):
                     await self._topics.reload()
 
     def list_due_steps(self) -> list[DueStep]:

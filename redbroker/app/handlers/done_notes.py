@@ -21,7 +21,6 @@ from redbroker.app.handlers.journal_writer import JournalWriter
 from redbroker.app.handlers.own_note import OwnNote
 from redbroker.app.sending.result_buffer import IsDone
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.engine.metadata.configs import METADATA_MIN
 from redbroker.engine.rules.done_journal import JournalPointer, parse_pointer
@@ -321,7 +320,7 @@ class DoneNotes:
         # In a rollback, version 0.11 takes over. It reads only the metadata.
         packed = own_note.describe(names_keys=True).pack() if is_last else ""
         try:
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 pointer = await owned.journal.write(own_note)
                 if pointer is None and self._partitions.get(partition) is owned:
                     done_count = owned.backlog.done_count

@@ -26,7 +26,6 @@ from redbroker.app.handlers.backlog import NO_OFFSET, Backlog, Item, Key
 from redbroker.app.handlers.partition_work import Limits, NotDone, PartitionWork
 from redbroker.app.handlers.waiting_keys import FindFunction, Streak, Wait
 from redbroker.base.background import cancel_and_wait
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
 from redbroker.client.types import ConsumerRecord
@@ -333,7 +332,7 @@ class Executor:
         for timer in timers:
             timer.cancel()
         with contextlib.suppress(TimeoutError):
-            async with timeout(drain_s):
+            async with asyncio.timeout(drain_s):
                 while self._list_tasks(works) or (self.failure is None and any(work.choose() for work in works)):
                     await self._wait_for_change()
         for work in works:

@@ -25,7 +25,6 @@ from redbroker.admin.renaming.retry_plan import plan_moves, require_access
 from redbroker.admin.renaming.succession import NOT_RESERVED, Succession, release_group, take_over_group
 from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.units import format_count
 from redbroker.client.producer.producer import Producer
 from redbroker.client.remote.brokers import raise_if_error
@@ -235,7 +234,7 @@ class FormerName:
         await self._stop_renewal()
         if may_have_placeholder:
             with contextlib.suppress(KafkaError, TimeoutError):
-                async with timeout(RELEASE_S):
+                async with asyncio.timeout(RELEASE_S):
                     await self._request(release=True)
 
     async def _move_retries(self) -> int:

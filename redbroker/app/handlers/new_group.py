@@ -1,11 +1,11 @@
 """Finds out at the start of a service whether a group is new, and says how many old records it is about to handle."""
 
+import asyncio
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError, value_or_raise
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.base.units import format_count
 
@@ -43,7 +43,7 @@ async def log_old_records(engine: ClientEngine, topic_name: str, config: Consume
         return
     record_count = 0
     with suppress(KafkaError, TimeoutError):
-        async with timeout(LOOKUP_S):
+        async with asyncio.timeout(LOOKUP_S):
             record_count = await _count_offsets(engine, topic, config.reset_duration_ms, now_ms)
     if record_count:
         log.info(

@@ -54,7 +54,6 @@ from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
 from redbroker.base.retry_topics import build_retry_pattern
-from redbroker.base.timeouts import timeout
 from redbroker.base.troubles import Owner
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.config import RebalanceListener
@@ -548,7 +547,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         else:
             self._warn_of_repeats(self.consumer.assignment())
             with contextlib.suppress(KafkaError, TimeoutError):
-                async with timeout(LAST_COMMIT_MS / 1000):
+                async with asyncio.timeout(LAST_COMMIT_MS / 1000):
                     await self._finished_retries.delete()
         await self.commits.report_lost_commits(self.consumer.assignment())
         if self.buffer is not None:
@@ -754,7 +753,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """
         if self._is_idle():
             try:
-                async with timeout(IDLE_COMMIT_S):
+                async with asyncio.timeout(IDLE_COMMIT_S):
                     await self.consumer._fetcher.arrived.wait()
             except TimeoutError:
                 return
@@ -762,7 +761,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             await asyncio.sleep(COMMIT_S)
             return
         with contextlib.suppress(TimeoutError):
-            async with timeout(COMMIT_S):
+            async with asyncio.timeout(COMMIT_S):
                 await self.buffer.finished.wait()
         deadline_s = time.monotonic() + GATHER_S
         while self.buffer.finished.is_set() and time.monotonic() < deadline_s:

@@ -4,6 +4,7 @@
 passed its record. So if the process is killed, the next member neither misses an event nor counts it again.
 """
 
+import asyncio
 import logging
 import secrets
 import time
@@ -15,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import RERUN_SUFFIX
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.failure_headers import HEADER_PREFIX
 from redbroker.engine.rules.skipped_events import (
@@ -87,7 +87,7 @@ class SkippedEvents:
         is_crowded = ledger.overflow is not None or ledger.reserved_characters > self._characters_max / 2
         if is_crowded or any(skipped.is_closed for skipped in ledger.ranges):
             try:
-                async with timeout(LOAD_S):
+                async with asyncio.timeout(LOAD_S):
                     commits = await self._engine.offsets.fetch(self._subscription.group)
                     ledger.remove_resent(collect_cursors(parse_ledger(commit.metadata) for commit in commits.values()))
                     if is_crowded:  # otherwise the tools go on saying that the events are deleted

@@ -11,7 +11,6 @@ import pydantic.dataclasses  # noqa: F401 - `encode_shape` would import it while
 from redbroker.app.declarations.listing import Declaration, iterate_declarations
 from redbroker.app.shapes.shape import encode_shape
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.reports.declarations import (
     SENT_TOPICS_MAX,
@@ -83,7 +82,7 @@ class Declarer:
         self._note(flows)
         if self._manifest is not None and self._is_stored:
             with contextlib.suppress(KafkaError, TimeoutError):
-                async with timeout(LAST_REPORT_S):
+                async with asyncio.timeout(LAST_REPORT_S):
                     await self._connection.engine.store_declarations(self._manifest, self._list_sent_topics(), ())
 
     def _note(self, flows: Collection[Flow]) -> None:

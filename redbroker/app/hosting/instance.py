@@ -34,7 +34,6 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import KafkaError
 from redbroker.base.late_module import LateModule, import_now
-from redbroker.base.timeouts import timeout
 from redbroker.client.connection import preload_for_reading
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
@@ -683,7 +682,7 @@ class Instance:
         engine = self.connection.engine
         began_s = asyncio.get_running_loop().time()
         with contextlib.suppress(TimeoutError):
-            async with timeout(SLOW_STOP_S):
+            async with asyncio.timeout(SLOW_STOP_S):
                 if await engine.is_reachable():
                     return
         if self.is_connected and not engine.pauses.was_blocked_since(began_s):
@@ -709,7 +708,7 @@ class Instance:
         engine = self.connection.engine
         is_checked = False
         with contextlib.suppress(TimeoutError):
-            async with timeout(LAST_CHECK_S):
+            async with asyncio.timeout(LAST_CHECK_S):
                 is_checked = await engine.lost_writes.check()
         if not is_checked:
             log.info(

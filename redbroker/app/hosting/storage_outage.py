@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
 from redbroker.base.progress import NO_RESPONSE, STALLED_S
-from redbroker.base.timeouts import timeout
 from redbroker.engine import Engine
 from redbroker.engine.health.outage import Outage
 
@@ -74,7 +73,7 @@ class StorageOutage:
         if not isinstance(engine, Engine):
             return False
         try:
-            async with timeout(PING_S):
+            async with asyncio.timeout(PING_S):
                 await engine.pressure.check()
                 return engine.pressure.is_rejecting or bool(await engine.storage.rejections())
         except TimeoutError:
@@ -85,7 +84,7 @@ class StorageOutage:
         engine = self._get_engine()
         began_s = asyncio.get_running_loop().time()
         try:
-            async with timeout(PING_S):
+            async with asyncio.timeout(PING_S):
                 return not await engine.is_reachable()
         except TimeoutError:
             return self.explains_stalls or not engine.pauses.was_blocked_since(began_s)

@@ -17,7 +17,6 @@ from typing import Any
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.health.outage import Outage
 
 GRACE_S = 2.5
@@ -130,6 +129,6 @@ def is_server_process() -> bool:
 async def _responds(is_reachable: Callable[[], Awaitable[bool]]) -> bool:
     """Return whether the storage responds within `PING_S`."""
     with contextlib.suppress(TimeoutError):
-        async with timeout(PING_S):
+        async with asyncio.timeout(PING_S):
             return await is_reachable()
     return False

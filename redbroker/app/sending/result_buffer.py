@@ -25,10 +25,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.app.sending.delayed_job import DelayedJob, StoreJob
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, wait_for_event
 from redbroker.base.durations import Duration, StartTime, parse_event_start
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import wait_for_event
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import DeliveryError

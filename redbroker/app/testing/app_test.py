@@ -26,7 +26,6 @@ from redbroker.app.testing.running_clock import keep_loop_clock_running
 from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.client.clock import ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
@@ -431,7 +430,7 @@ class AppTest:
         checks = 0
         commit_count = self._count_stream_commits()
         with contextlib.suppress(TimeoutError):
-            async with timeout(SETTLE_S):
+            async with asyncio.timeout(SETTLE_S):
                 while not await self._all_done():
                     if commit_count != self._count_stream_commits():
                         commit_count = self._count_stream_commits()
@@ -476,7 +475,7 @@ class AppTest:
     async def _wait_until(self, condition: Callable[[], Awaitable[bool]], timeout_s: float = SETTLE_S) -> None:
         """Poll until `condition()` is true. After `timeout_s`, raise a TimeoutError with the health of the apps."""
         try:
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 while not await condition():  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         except TimeoutError:

@@ -21,7 +21,6 @@ from redbroker.admin.reports.problems.storage_state import StorageState, load_st
 from redbroker.admin.reports.service_facts import NO_FACTS
 from redbroker.admin.reports.services import build_service_map
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
@@ -97,7 +96,7 @@ class ProblemSeries:
 
     async def _refresh_dismissals(self) -> None:
         with contextlib.suppress(KafkaError, TimeoutError):
-            async with timeout(DISMISSALS_WAIT_S):
+            async with asyncio.timeout(DISMISSALS_WAIT_S):
                 self._dismissals = await load_dismissals(self._engine)
 
     def is_work_due(self) -> bool:

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Collection, Sequence, Set
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener
 from redbroker.client.consumer.partition_state import PartitionState, make_not_assigned_error
@@ -133,7 +132,7 @@ class Assignment:
         After half of `rebalance_timeout_ms`, log a warning and return, so that the rebalance can still end in time.
         """
         try:
-            async with timeout(self._config.rebalance_timeout_ms / 1000 / 2):
+            async with asyncio.timeout(self._config.rebalance_timeout_ms / 1000 / 2):
                 while any(state.in_progress for state in revoked):
                     self._buffer.finished.clear()
                     await self._buffer.finished.wait()

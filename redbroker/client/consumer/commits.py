@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep, RerunCause
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.log_offsets import load_epoch_end_offset
 from redbroker.client.consumer.lost_commits import LostCommits
@@ -151,7 +150,7 @@ class Commits:
         """
         limit_ms = self._config.default_api_timeout_ms if timeout_ms is None else timeout_ms
         try:
-            async with timeout(limit_ms / 1000), self.lock:
+            async with asyncio.timeout(limit_ms / 1000), self.lock:
                 if self._waiting_commit is not None:
                     waiting_offsets, _ = self._waiting_commit
                     if waiting_offsets is pending:  # it begins now, so `commit_nowait` must not change its offsets
@@ -417,7 +416,7 @@ class Commits:
                     raise
                 if error.code is ErrorCode.STALE_MEMBER_EPOCH and membership is not None:
                     with contextlib.suppress(TimeoutError):
-                        async with timeout(1):
+                        async with asyncio.timeout(1):
                             await membership.wait_for_heartbeat()  # its response has the new member epoch
                 elif error.retriable:
                     await asyncio.sleep(RETRY_S * (attempt + 1))

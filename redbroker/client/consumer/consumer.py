@@ -22,7 +22,6 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client, preload_for_reading
 from redbroker.client.consumer import log_offsets
@@ -488,7 +487,7 @@ class Consumer:
         """
         buffer = self._buffer
         try:
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 if self.membership is not None:
                     await self.membership.confirm_session()
                 # Several tasks may poll, so another one may fill or use up the buffer while this one waits.
@@ -534,7 +533,7 @@ class Consumer:
         [state] = self._assignment.get((partition,))
         limit_ms = self.config.default_api_timeout_ms
         try:
-            async with timeout(limit_ms / 1000):
+            async with asyncio.timeout(limit_ms / 1000):
                 while not state.has_position:
                     if state.error is not None:
                         raise state.error

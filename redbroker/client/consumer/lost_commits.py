@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import sleep_to_tick
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.stored_results import StoredResults
 from redbroker.client.types import OffsetAndMetadata
@@ -124,7 +123,7 @@ class LostCommits:
         if not self._has_transactions or not known_commits:
             return
         with contextlib.suppress(KafkaError, TimeoutError):
-            async with timeout(GIVEN_UP_CHECK_S):
+            async with asyncio.timeout(GIVEN_UP_CHECK_S):
                 # Not `stable`: the next owner has an open transaction most of the time.
                 stored = await self._engine().offsets.fetch(self._group, list(known_commits))
                 for partition, known in known_commits.items():

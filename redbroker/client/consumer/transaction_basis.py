@@ -7,12 +7,12 @@ The check runs while the transaction is open. If Redis goes back to an earlier s
 transaction, too.
 """
 
+import asyncio
 import logging
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
@@ -92,7 +92,7 @@ class TransactionBasis:
             return []
         queries = [(read.topic, read.state.partition.partition, read.leader_epoch) for read in self._positions]
         try:
-            async with timeout(TRUNCATION_CHECK_S):
+            async with asyncio.timeout(TRUNCATION_CHECK_S):
                 ends = await engine.log.epoch_end(queries, fail_fast=True)
         except (KafkaError, TimeoutError) as error:
             log.debug("Group %r: the records of a transaction are not checked: %r", self._group, error)

@@ -23,7 +23,6 @@ from redbroker.base.client_names import find_module_name, name_kafka_client
 from redbroker.base.durations import Duration, StartTime, parse_event_start, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
@@ -133,7 +132,7 @@ class Producer:
             return
         try:
             with contextlib.suppress(TimeoutError, KafkaError):
-                async with timeout(timeout_s):
+                async with asyncio.timeout(timeout_s):
                     await self._sessions.close()
                     await self._wait_for_blocked_sends()
                     self._reject_new_records()
@@ -374,7 +373,7 @@ class Producer:
         state = self._state
         with state.flushing():
             try:
-                async with timeout(timeout_s):
+                async with asyncio.timeout(timeout_s):
                     await self._wait_for_blocked_sends()
                     await self._topics.flush()
             except TimeoutError:
@@ -460,7 +459,7 @@ class Producer:
         self._blocked_sends += 1
         timeout_ms = self.config.max_block_ms
         try:
-            async with timeout(timeout_ms / 1000), self._send_lock:
+            async with asyncio.timeout(timeout_ms / 1000), self._send_lock:
                 await self._topics.find_partition(record.topic, record.partition)
                 while True:
                     try:
@@ -488,7 +487,7 @@ class Producer:
         wait_s = limit_ms / 1000
         while True:
             with contextlib.suppress(TimeoutError):
-                async with timeout(wait_s):
+                async with asyncio.timeout(wait_s):
                     return await delivery
             if not can_give_up():
                 return await delivery

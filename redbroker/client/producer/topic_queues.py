@@ -13,7 +13,6 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.durations import StartTime
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import LateModule
-from redbroker.base.timeouts import timeout
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.delivery import WHOLE_BATCH, BatchResult, Delivery
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
@@ -216,7 +215,7 @@ class KnownTopics:
             return error.retriable
 
         try:
-            async with timeout(self._timeout_s):
+            async with asyncio.timeout(self._timeout_s):
                 topic = await Backoff(RETRY_DELAY_S).retry(lambda: find_or_create(name), should_retry)
         except TimeoutError:
             message = f"Topic {name} was not found within {self._timeout_s:g} s (max_block_ms, delivery_timeout_ms)"

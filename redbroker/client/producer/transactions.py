@@ -21,7 +21,6 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.durations import Duration, StartTime, parse_event_start
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import NO_RESPONSE
-from redbroker.base.timeouts import timeout
 from redbroker.client.errors import Aborted, Fenced, ProducerRecord
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactional_queue import TransactionState
@@ -117,7 +116,7 @@ class TransactionalSession:
             raise RuntimeError("A transaction is open in this task already. Fix: end it first; they cannot be nested.")
         limit_ms = self._config.max_block_ms
         try:
-            async with timeout(limit_ms / 1000):
+            async with asyncio.timeout(limit_ms / 1000):
                 await self._transaction_lock.acquire()
         except TimeoutError:
             raise KafkaError(

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.version import VERSION
 from redbroker.client.remote.channel import CONNECTION_ERRORS, Channel
 from redbroker.client.remote.login import log_in
@@ -107,7 +106,7 @@ class BrokerConnection:
         password = target.password() if target.mechanism else ""
         try:
             if channel is None:
-                async with timeout(target.connect_s):
+                async with asyncio.timeout(target.connect_s):
                     channel = await Channel.open(*self._address, target.tls, target.client_id)
                     self.channel = channel
                     if self._is_closed:
@@ -143,7 +142,7 @@ class BrokerConnection:
         """Log in, and note when the login must be repeated. Without a mechanism, check that no login is required."""
         target = self._target
         lifetime_ms = 0
-        async with timeout(LOGIN_S):
+        async with asyncio.timeout(LOGIN_S):
             if target.mechanism:
                 lifetime_ms = await log_in(channel, target.mechanism, target.user, password)
             else:

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
-from redbroker.base.timeouts import timeout
 from redbroker.client.remote.leaders import PartitionApi
 from redbroker.engine.log.log import Read, ReadResult, StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction
@@ -91,7 +90,7 @@ class RemoteFetches:
         if len(self._next_offsets) > 2 * len(reads) + 1_000:  # most entries are of partitions that are no longer read
             self._next_offsets.clear()
         with contextlib.suppress(TimeoutError):
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await self._arrived.wait()
         return {}
 

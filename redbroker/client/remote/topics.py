@@ -13,10 +13,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from redbroker.base.background import wait_for_event
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.periodic import repeat_after
-from redbroker.base.timeouts import wait_for_event
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.client.remote.brokers import INT32_MAX, parse_error

@@ -18,7 +18,6 @@ import orjson
 
 from redbroker.base.children import build_module_command
 from redbroker.base.periodic import repeat_after
-from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -115,7 +114,7 @@ async def stop(process: Process) -> None:
     assert process.stdin is not None
     process.stdin.close()
     try:
-        async with timeout(STOP_S):
+        async with asyncio.timeout(STOP_S):
             await process.wait()
     except TimeoutError:
         with contextlib.suppress(ProcessLookupError):

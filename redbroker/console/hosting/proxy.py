@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 import h11
 from starlette.responses import PlainTextResponse
 
-from redbroker.base.timeouts import timeout
 from redbroker.broker.http.login import get_client_host
 from redbroker.broker.session import Session
 from redbroker.console.access import (
@@ -125,7 +124,7 @@ async def send_body(http: h11.Connection, writer: asyncio.StreamWriter, receive:
         writer.write(http.send(h11.Data(data=message.get("body", b""))) or b"")
         if is_last_chunk:
             writer.write(http.send(h11.EndOfMessage()) or b"")
-        async with timeout(SILENCE_S):
+        async with asyncio.timeout(SILENCE_S):
             await writer.drain()
         if is_last_chunk:
             return True
@@ -138,7 +137,7 @@ async def read_response_message(http: h11.Connection, reader: asyncio.StreamRead
     `ConnectionResetError` if the console has closed the connection instead.
     """
     while (event := http.next_event()) is h11.NEED_DATA:
-        async with timeout(SILENCE_S):
+        async with asyncio.timeout(SILENCE_S):
             http.receive_data(await reader.read(READ_BYTES))
     if isinstance(event, h11.Response):
         headers = [(name, value) for name, value in event.headers if name not in REPLACED_RESPONSE_HEADERS]

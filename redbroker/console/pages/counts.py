@@ -3,10 +3,10 @@
 Transaction markers and the messages of aborted transactions have offsets, too, but no consumer receives them.
 """
 
+import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.timeouts import timeout
 from redbroker.engine.metadata.topic import Topic
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ async def correct_message_counts(console: Console, rows: Sequence[dict[str, Any]
                 ranges.append((topic, partition, log.log_start_offset, log.log_end_offset))
                 row_of_each_range.append(row)
     try:
-        async with timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_S):
             counts = await console.engine.status.count_records(ranges)
     except TimeoutError:  # a master hangs
         return

@@ -3,6 +3,7 @@
 Any other string leads to its trace. The page for unknown addresses offers the similar names.
 """
 
+import asyncio
 import contextlib
 import re
 from collections.abc import Callable
@@ -15,7 +16,6 @@ from starlette.routing import Route
 
 from redbroker.admin.services import list_running_labels
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.console.context import get_console, get_user
 from redbroker.console.pages.streams import load_visible_applications
@@ -95,7 +95,7 @@ async def show_not_found(request: Request, sentence: str) -> Response:
     other_sections = [candidate for candidate in select_similar(section, list(PAGES)) if candidate != section]
     suggestions = [Link(f"/{other}", "page", other.replace("-", " ")) for other in other_sections]
     with contextlib.suppress(KafkaError, TimeoutError):
-        async with timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_S):
             suggestions = await find_links(request, name, select_similar) + suggestions
     # Remove a suggestion from the message if a link repeats it. On the pages of transactions, the message suggests a
     # transactional id, and a link to a topic or group of the same name does not replace that.

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING
 
 import orjson
 
+from redbroker.base.background import wait_for_event
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import wait_for_event
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier

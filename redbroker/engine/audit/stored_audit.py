@@ -22,7 +22,6 @@ from redbroker.base.anyio_scopes import shield_from_scopes
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
-from redbroker.base.timeouts import timeout
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -201,7 +200,7 @@ class StoredAudit:
     async def finish(self) -> None:
         """Store the last lines, also if the task is cancelled."""
         with shield_from_scopes(), contextlib.suppress(TimeoutError):
-            async with timeout(FINISH_TIMEOUT_S):
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
                 while self.waiting_count and await self.send():
                     pass
         if self.waiting_count:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import RETRY_TOPIC
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.due import NO_EVIDENCE, Evidence, Unfinished, Wanted
 from redbroker.engine.groups.first_positions import load_first_offsets
@@ -181,7 +180,7 @@ class EvidenceLoader:
 
 async def _try_in_time(load: Callable[[], Awaitable[None]]) -> None:
     with contextlib.suppress(KafkaError, TimeoutError):
-        async with timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_S):
             await load()
 
 

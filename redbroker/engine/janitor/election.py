@@ -19,7 +19,6 @@ import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.scripts import script
 from redbroker.settings.config import DEFAULTS
@@ -164,7 +163,7 @@ class Election:
         self._held_key = None
         if key is not None:
             with contextlib.suppress(KafkaError, TimeoutError):
-                async with timeout(RESIGN_S):
+                async with asyncio.timeout(RESIGN_S):
                     await self._claim(key, Rank(), lease_ms=0)
 
     async def _stand(self, rank: Rank, lease_ms: int) -> None:

@@ -5,7 +5,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from redbroker.base.timeouts import wait_for_event
+from redbroker.base.background import wait_for_event
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure

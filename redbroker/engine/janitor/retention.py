@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.background import wait_for_event
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import wait_for_event
 from redbroker.engine.janitor.election import UNREACHABLE
 from redbroker.engine.janitor.intervals import SPEEDUP
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES

@@ -8,6 +8,7 @@ It also counts the open dead letters among them, and the records that are due fo
 No failure here holds up a deletion, because Redis must not fill up.
 """
 
+import asyncio
 import logging
 import random
 from functools import partial
@@ -15,7 +16,6 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.retry_topics import RETRY_TOPIC
-from redbroker.base.timeouts import timeout
 from redbroker.engine.groups.dead_letter_topics import has_dead_jobs, has_jobs, load_newest_record, parse_failure
 from redbroker.engine.groups.deleted_unread import DEAD_LETTERS, EXPIRED, LEFT, UNCOMMITTED, UNREAD, UnreadRange
 from redbroker.engine.groups.group_types import is_subscribed
@@ -93,7 +93,7 @@ class UnreadCounter:
         if self._has_given_up:
             return []
         try:
-            async with timeout(TIMEOUT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 return await self._count_all(partition, start, end)
         except (KafkaError, TimeoutError) as error:
             self._has_given_up = isinstance(error, TimeoutError) or self._consumer_groups is None
@@ -104,7 +104,7 @@ class UnreadCounter:
         """Return the records that are due for a group in these partitions, whose offsets are about to expire."""
         ranges = {}
         try:
-            async with timeout(TIMEOUT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 if await self._is_application(group):  # its tasks continue from offsets of their own
                     return {}
                 [group_lag] = await self._lags.read([group])

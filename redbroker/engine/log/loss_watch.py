@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.health.losses import ENTRIES_MAX, Loss, Losses
@@ -126,7 +125,7 @@ class LossWatch:
         self._is_closed = True
         await cancel_and_wait(self._task)
         with contextlib.suppress(TimeoutError):
-            async with timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_S):
                 await self._check_and_store()
 
     # --- inside --------------------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.log.reading import PartitionRead, ReadResult
 
 if TYPE_CHECKING:
@@ -73,7 +72,7 @@ class ReadRounds:
         for index, part in enumerate(parts):
             async with contextlib.AsyncExitStack() as exit_stack:
                 with contextlib.suppress(TimeoutError):
-                    async with timeout(TURN_S):
+                    async with asyncio.timeout(TURN_S):
                         await exit_stack.enter_async_context(semaphore)
                 await self._read_at_once(part, results)
             part_results = [results.get(reading) for reading in part]

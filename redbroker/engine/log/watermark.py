@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogEnd
 from redbroker.engine.scripts import script
@@ -115,7 +114,7 @@ class Watermark:
         self._closed = True
         await cancel_and_wait(*self._round_tasks.values(), self._store_task)
         with contextlib.suppress(TimeoutError):
-            async with timeout(STORE_S):
+            async with asyncio.timeout(STORE_S):
                 await self._store(self._unstored | self._moved)
 
     def count_required_replicas(self, partition: Partition) -> int:

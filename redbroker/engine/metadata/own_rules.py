@@ -4,6 +4,7 @@ Such a process logs where they belong, and stores them in Redis while it runs, s
 processes store nothing.
 """
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Collection, Mapping
@@ -15,7 +16,6 @@ import orjson
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat
-from redbroker.base.timeouts import timeout
 from redbroker.engine.scripts import script
 from redbroker.settings.config import DEFAULTS
 from redbroker.settings.kafka_configs.tables import RULES
@@ -99,7 +99,7 @@ class OwnRules:
     async def _leave(self, field: str) -> None:
         """Delete this process's entry. Give up after an error or `LEAVE_S`, because it expires anyway."""
         with contextlib.suppress(KafkaError, TimeoutError):
-            async with timeout(LEAVE_S):
+            async with asyncio.timeout(LEAVE_S):
                 await self._storage.call(self._key, "HDEL", self._key, field, fail_fast=True)
 
 

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import orjson
 
+from redbroker.base.background import wait_for_event
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
 from redbroker.base.periodic import repeat_after
-from redbroker.base.timeouts import timeout, wait_for_event
 from redbroker.engine.metadata.features import (
     CERTIFICATE,
     LEVELS_OF_OLD_WORKERS,
@@ -427,7 +427,7 @@ class Workers:
 
     async def _poll(self) -> None:
         try:
-            async with timeout(self._settings.worker_timeout_ms / 1000):
+            async with asyncio.timeout(self._settings.worker_timeout_ms / 1000):
                 await self.refresh()
         except (KafkaError, TimeoutError) as error:
             log.debug("The heartbeat has failed. The last known workers stay in use: %s", error)

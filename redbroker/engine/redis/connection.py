@@ -18,7 +18,6 @@ from typing import Any
 import hiredis
 
 from redbroker.base.errors import ErrorCode
-from redbroker.base.timeouts import timeout
 from redbroker.engine.health.rejections import CLOSED_IN_HANDSHAKE
 from redbroker.engine.redis.command import Command, ControlCommand, PromptCommand, end_control_commands
 from redbroker.engine.redis.connection_errors import (
@@ -201,7 +200,7 @@ class Connection(asyncio.BufferedProtocol):
 
     async def request(self, *commands: Sequence[Argument], timeout_s: float) -> list[Any]:
         """Send control commands, and return the replies. Raises `CommandRejected` or OSError for the first error."""
-        async with timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             replies = await self.ask(*commands)
         for reply in replies:
             if isinstance(reply, hiredis.ReplyError):
@@ -339,7 +338,7 @@ async def open_connection(
         commands = (*IDENTITY_COMMANDS, *commands)
     connection: Connection | None = None
     try:
-        async with timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             connection = await _open_socket(address, access, lambda: connection_class(owner or Owner(), pending_max))
             await _log_in(connection, address, access, commands)
             if to_master:

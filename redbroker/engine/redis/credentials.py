@@ -16,7 +16,6 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode
 from redbroker.base.folded_log import RateLimitedLog
-from redbroker.base.timeouts import timeout
 from redbroker.engine.storage import StorageError
 
 KEPT_S = 30.0
@@ -75,7 +74,7 @@ class Credentials:
         self._listen_for_changes(loop)
         slow_timer = loop.call_later(SLOW_S, self._note_problem, f"has not returned a login for {SLOW_S:g} s")
         try:
-            async with timeout(HUNG_S):
+            async with asyncio.timeout(HUNG_S):
                 result = await self._call_in_thread(self._provider.get_credentials)
                 if isinstance(result, NotImplementedError):  # the provider has only the asynchronous method
                     result = await self._provider.get_credentials_async()

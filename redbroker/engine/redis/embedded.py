@@ -27,6 +27,7 @@ advance, other sizes of glibc's caches, and rarer garbage collection in Lua.
 Huge pages avoid page faults, but need 20 % more CPU time on a virtual machine, whose host must provide them.
 """
 
+import asyncio
 import contextlib
 import errno
 import hashlib
@@ -43,7 +44,6 @@ import anyio
 
 from redbroker.base.errors import ErrorCode, format_install_advice
 from redbroker.base.periodic import repeat_after
-from redbroker.base.timeouts import timeout
 from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected, open_connection
 from redbroker.engine.redis.private_files import restrict_files
@@ -159,7 +159,7 @@ class EmbeddedServer:
         Returns the seconds until the next check.
         """
         address = Address(str(self.socket), port=0)
-        async with connected(address, Access(), ANSWER_S_MAX) as connection, timeout(ANSWER_S_MAX):
+        async with connected(address, Access(), ANSWER_S_MAX) as connection, asyncio.timeout(ANSWER_S_MAX):
             (reply,) = await connection.request(("INFO", "persistence", "memory"), timeout_s=ANSWER_S_MAX)
             info = parse_info(reply)
             dataset_bytes = int(info.get("used_memory_dataset", 0))

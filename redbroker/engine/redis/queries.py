@@ -1,5 +1,6 @@
 """Sends a few commands to one server over a new connection: to a replica, a Sentinel, or an unknown server."""
 
+import asyncio
 import os
 from collections.abc import Sequence
 from typing import Any
@@ -7,7 +8,6 @@ from typing import Any
 import hiredis
 
 from redbroker.base.errors import ErrorCode
-from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import connected
 from redbroker.engine.redis.reply_errors import ACL_FIX, ENABLE_FIX, TRANSIENT, code_of
 from redbroker.engine.redis.target import Access
@@ -35,7 +35,7 @@ async def ask_allowing_errors(
     # INFO is harmless even if the login fails, so it is sent with the login. That saves a round trip.
     only_info = all(command[0] == "INFO" for command in commands)
     first_commands = commands if only_info else ()
-    async with connected(address, access, timeout_s, first_commands) as connection, timeout(timeout_s):
+    async with connected(address, access, timeout_s, first_commands) as connection, asyncio.timeout(timeout_s):
         replies = connection.first_replies or await connection.ask(*commands)
     for reply in replies:
         if isinstance(reply, Exception) and not isinstance(reply, hiredis.ReplyError):

@@ -12,7 +12,6 @@ from typing import Literal, NamedTuple
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat
-from redbroker.base.timeouts import timeout
 from redbroker.base.troubles import LASTING_S, Troubles
 from redbroker.engine.reports.service_reports import (
     QUIET_REFRESH_S,
@@ -162,7 +161,7 @@ class ServiceReporter:
         """Report now, because the process may be killed before the first look. It does nothing without `start`."""
         if self._task is not None:
             with contextlib.suppress(TimeoutError):
-                async with timeout(RUN_REPORT_S):
+                async with asyncio.timeout(RUN_REPORT_S):
                     await self._report_if_due()
 
     async def stop(self) -> None:
@@ -173,7 +172,7 @@ class ServiceReporter:
             return
         report = self._build_report(counters, self._loop.time())
         with contextlib.suppress(KafkaError, TimeoutError):
-            async with timeout(RUN_REPORT_S if counters.run else LAST_REPORT_S):
+            async with asyncio.timeout(RUN_REPORT_S if counters.run else LAST_REPORT_S):
                 await self._store(self._id, report._replace(has_stopped=True))
 
     async def _run(self) -> None:

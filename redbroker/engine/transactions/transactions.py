@@ -31,7 +31,6 @@ import orjson
 from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.keys import MetaKeys, TransactionKeys
@@ -753,7 +752,7 @@ class Transactions:
         """Stop writing markers, and try to store which transactions are complete. Other processes finish the rest."""
         await cancel_and_wait(*self._background_tasks, self._flush_task)
         with contextlib.suppress(TimeoutError):
-            async with timeout(CLOSE_S):  # if this is not stored, another process ends them again
+            async with asyncio.timeout(CLOSE_S):  # if this is not stored, another process ends them again
                 await asyncio.gather(*map(self._store_complete, self._completed))
 
 

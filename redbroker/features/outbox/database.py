@@ -12,7 +12,6 @@ from importlib import import_module
 from typing import Any, Protocol, TypeVar
 
 from redbroker.app.calls.threads import Threads
-from redbroker.base.timeouts import timeout
 from redbroker.features.outbox.dialects import Rows as Rows
 from redbroker.features.outbox.dialects import check_dialect
 from redbroker.features.outbox.own_transactions import call_or_discard, run_with_django, run_with_sqlalchemy
@@ -128,14 +127,14 @@ class Statements:
 
     async def call(self, function: Callable[[Any], T]) -> T:
         """Call a function with a synchronous connection, which is discarded if it raises. Return its result."""
-        async with self._lock, timeout(STATEMENT_S):
+        async with self._lock, asyncio.timeout(STATEMENT_S):
             return await self._call(function)
 
     async def close(self) -> None:
         """Close the connection of Django, if that is used, and end the threads."""
         if self._database.is_django:
             with contextlib.suppress(Exception):
-                async with timeout(CLOSE_S):
+                async with asyncio.timeout(CLOSE_S):
                     await self._threads.run(self._close_django)
         self._threads.close()
 

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.calls.database_errors import DatabaseError
 from redbroker.base.background import await_shielded, cancel_and_wait
-from redbroker.base.timeouts import timeout
 from redbroker.features.outbox.database import Database, Statements
 
 if TYPE_CHECKING:
@@ -70,7 +69,7 @@ class DatabaseProbe:
     async def _probe(self, database: Database) -> bool:
         """Return whether a database accepts writes. Any error is an outage."""
         try:
-            async with timeout(PROBE_S):
+            async with asyncio.timeout(PROBE_S):
                 if database in self._may_be_read_only:
                     self._may_be_read_only.remove(database)
                     await database.drop_pooled_connections()

@@ -9,7 +9,6 @@ from importlib import import_module
 from typing import Any
 
 from redbroker.app.calls.threads import Threads
-from redbroker.base.timeouts import timeout
 from redbroker.features.outbox.database import CLOSE_S, STATEMENT_S, Database
 
 
@@ -41,11 +40,11 @@ class AsyncpgListener(Listener):
 
     async def listen(self, channel: str) -> None:
         self._connection.add_termination_listener(lambda _: self._on_notified())
-        async with timeout(STATEMENT_S):
+        async with asyncio.timeout(STATEMENT_S):
             await self._connection.add_listener(channel, lambda *_: self._on_notified())
 
     async def selects_row(self, sql: str) -> bool:
-        async with timeout(STATEMENT_S):
+        async with asyncio.timeout(STATEMENT_S):
             status: str = await self._connection.execute(sql)  # `fetch` would prepare it, also in a pooler
         return status == "SELECT 1"
 
@@ -78,7 +77,7 @@ class LibpqListener(Listener):
     async def close(self) -> None:
         self._stop_watching()
         with contextlib.suppress(Exception):
-            async with timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_S):
                 if self._is_async:
                     await self._connection.close()
                 elif not self._threads.late_call_count:  # otherwise the garbage collector closes it after that call
@@ -88,7 +87,7 @@ class LibpqListener(Listener):
         """Run a statement, and return the number of its rows."""
         row_count: int
         self._stop_watching()
-        async with timeout(STATEMENT_S):
+        async with asyncio.timeout(STATEMENT_S):
             if self._is_async:
                 await self._connection.set_autocommit(True)
                 cursor = await self._connection.execute(sql)
@@ -134,7 +133,7 @@ async def open_listener(database: Database, on_notified: Callable[[], None]) -> 
     threads = Threads()
     listener: Listener
     try:
-        async with timeout(STATEMENT_S):
+        async with asyncio.timeout(STATEMENT_S):
             connection = await _connect(database, threads)
         if hasattr(connection, "add_listener"):
             listener = AsyncpgListener(connection, on_notified)

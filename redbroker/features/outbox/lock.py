@@ -1,5 +1,6 @@
 """The lock in the database that lets one relay send. It only avoids repeated events: their order does not need it."""
 
+import asyncio
 import contextlib
 import math
 import secrets
@@ -7,7 +8,6 @@ import time
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.features.outbox.database import CLOSE_S, Statements
 from redbroker.features.outbox.ownership import Ownership, load_cluster
 
@@ -78,7 +78,7 @@ class RelayLock:
             return
         self._held_until_s = -math.inf
         with contextlib.suppress(Exception):
-            async with timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_S):
                 await self._sql.run(UNLOCK, self._owner)
 
     def _note_outage(self, began_s: float, *, is_away: bool) -> None:
@@ -103,7 +103,7 @@ class RelayLock:
             return None
         engine = self._sender.engine
         with contextlib.suppress(TimeoutError, KafkaError):
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 if await engine.is_reachable():
                     return await load_cluster(engine)
         return None

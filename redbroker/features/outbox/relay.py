@@ -25,7 +25,6 @@ from redbroker.base.background import TaskSet
 from redbroker.base.durations import Duration, to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
-from redbroker.base.timeouts import timeout
 from redbroker.base.troubles import Line, Owner, TroubleKey
 from redbroker.features.outbox.backlog import Backlog, count_backlog
 from redbroker.features.outbox.database import Database, Statements, describe_error
@@ -231,7 +230,7 @@ class Relay(Runner):
                 self._problems[step] = describe_error(error)
                 self._note_database_error(self._problems[step])
             with contextlib.suppress(TimeoutError):
-                async with timeout(delay_s):
+                async with asyncio.timeout(delay_s):
                     await self._stopped.wait()
 
     async def _take_lock(self) -> float:

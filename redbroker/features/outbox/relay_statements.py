@@ -4,6 +4,7 @@ With SQLAlchemy, the relay goes first: see `pool_priority`. With Django, its thr
 the only one of a pool.
 """
 
+import asyncio
 import contextlib
 import logging
 import math
@@ -12,7 +13,6 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, TypeVar
 
-from redbroker.base.timeouts import timeout
 from redbroker.client.config import warn_once
 from redbroker.features.outbox.database import CLOSE_S, Database, Statements
 from redbroker.features.outbox.obstacles import has_spare_connection
@@ -52,7 +52,7 @@ class RelayStatements(Statements):
         """Give up the connection that the relay keeps, and end the threads."""
         if self._priority is not None:
             with contextlib.suppress(Exception):
-                async with timeout(CLOSE_S):
+                async with asyncio.timeout(CLOSE_S):
                     if self._database.source.dialect.is_async:
                         await import_module("sqlalchemy.util").greenlet_spawn(self._priority.end_turns)
                     else:

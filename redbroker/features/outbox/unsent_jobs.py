@@ -7,6 +7,7 @@ A cancellation leaves the row alone, because a relay may have read it already. I
 other job, and the process that gets the job does not run it.
 """
 
+import asyncio
 import contextlib
 import copy
 import json
@@ -16,7 +17,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.calls.threads import TEST_THREAD
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.features.jobs.app.sent_job import REQUEST_TIMEOUT_S, LoadedJob, SentJob
 from redbroker.features.jobs.rules.records import NO_OFFSET
 from redbroker.features.jobs.storage.origin import Origin
@@ -96,7 +96,7 @@ class UnsentJobs:
             self._sql = self._create_statements()
         token = TEST_THREAD.set(None)  # the thread of a test may be the one that waits for this call
         try:
-            async with timeout(FIND_S):
+            async with asyncio.timeout(FIND_S):
                 yield self._sql
         except Exception as error:
             message = f"Job {job_id} may be in the outbox, whose table cannot be read: {describe_error(error)}"

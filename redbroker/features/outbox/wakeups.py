@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable
 from importlib import import_module
 
-from redbroker.base.timeouts import timeout
 from redbroker.features.outbox.database import Database, Statements, describe_error
 from redbroker.features.outbox.events import Event
 from redbroker.features.outbox.listener import Listener, open_listener
@@ -246,6 +245,6 @@ def can_notify(database: Database) -> bool:
 async def _wait_for(event: asyncio.Event, wait_s: float | None) -> bool:
     """Wait until the event is set, but at most for `wait_s`. Return whether it is set."""
     with contextlib.suppress(TimeoutError):
-        async with timeout(wait_s):
+        async with asyncio.timeout(wait_s):
             await event.wait()
     return event.is_set()

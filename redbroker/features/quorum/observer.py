@@ -21,7 +21,6 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from redbroker.base.periodic import keep_running
-from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import copies_key
 from redbroker.engine.redis.command import ControlCommand
 from redbroker.engine.redis.connection import CommandRejected, Connection, Owner, open_connection
@@ -335,7 +334,7 @@ class Observer(Owner):
         connection.submit(info_command)
         list_command = ControlCommand(self._loop, payload=self._read_list_command)
         connection.submit(list_command)
-        async with timeout(self._copy_timeout_s):
+        async with asyncio.timeout(self._copy_timeout_s):
             copy_list = await list_command
             info_reply = await info_command
         if isinstance(copy_list, Exception) and str(copy_list).startswith(("MOVED", "ASK", "CLUSTERDOWN")):

@@ -23,7 +23,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from redbroker.base.background import await_shielded
-from redbroker.base.timeouts import timeout
 from redbroker.features.quorum.rules.state import QuorumState
 from redbroker.features.quorum.rules.voter import Entry, Rejected, Voter, compute_state_digest
 from redbroker.features.quorum.voter_file import Member, VoterFile
@@ -137,7 +136,7 @@ class VoterServer:
         It runs to its end even if the client disconnects, because a thread may be writing the file.
         """
         try:
-            async with timeout(BUSY_S):
+            async with asyncio.timeout(BUSY_S):
                 await self._change_lock.acquire()
         except TimeoutError:
             change.close()

@@ -14,7 +14,6 @@ from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
 
-from redbroker.base.timeouts import timeout
 from redbroker.features.schemas.libraries import import_library
 from redbroker.settings.config import Settings, SettingsError
 
@@ -144,7 +143,7 @@ class Registry:
             self._thread_slots.release()
             raise self.make_unavailable_error(str(error)) from None
         try:
-            async with timeout(REQUESTS_PER_CALL * self._timeout_s * len(self._configs)):
+            async with asyncio.timeout(REQUESTS_PER_CALL * self._timeout_s * len(self._configs)):
                 return await asyncio.wrap_future(result)
         except TimeoutError:
             raise self.make_unavailable_error("its response does not end") from None

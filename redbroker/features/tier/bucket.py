@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 from redbroker.base.errors import ErrorCode, KafkaError, format_install_advice
-from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.storage import StorageError
 
@@ -263,7 +262,7 @@ class Bucket:
         from obstore.exceptions import BaseError
 
         try:
-            async with timeout(TIMEOUT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 yield
         except (BaseError, OSError, ValueError) as error:
             raise self._translate_error(error, path) from None

@@ -23,9 +23,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.background import wait_for_event
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.periodic import keep_running
-from redbroker.base.timeouts import wait_for_event
 from redbroker.engine.log.partitions import AbortedRange, parse_entry
 from redbroker.engine.log.reading import parse_aborted
 from redbroker.engine.scripts import script

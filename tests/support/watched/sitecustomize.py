@@ -21,7 +21,7 @@ def place(frame):
     """`engine.startup.connect` for the innermost of our functions that has led to this frame."""
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
-        if module.startswith("redbroker.") and module not in ("redbroker.base.timeouts", "redbroker.base.background"):
+        if module.startswith("redbroker.") and module != "redbroker.base.background":
             return f"{module.removeprefix('redbroker.')}.{frame.f_code.co_name}"
         frame = frame.f_back
     return None

@@ -21,7 +21,6 @@ from typing import Any, Literal
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
 from redbroker.engine.metadata.topic import Topic
@@ -134,7 +133,7 @@ async def one_delayed(place: Place, engine: Any, topic: Topic, partition: int) -
     again = random.random() < REPEATED
     while True:
         try:
-            async with timeout(deadline - time.monotonic()):
+            async with asyncio.timeout(deadline - time.monotonic()):
                 stored = await add() == id
         except TimeoutError:
             place.history.add("send", "info", log=log, values=[value], error="no reply in time")

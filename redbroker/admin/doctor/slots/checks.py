@@ -1,5 +1,6 @@
 """Runs the checks of hash slots. They find nothing unless the storage is a Redis Cluster."""
 
+import asyncio
 import contextlib
 from typing import TYPE_CHECKING
 
@@ -8,7 +9,6 @@ from redbroker.admin.doctor.slots.contents import METADATA, load_contents
 from redbroker.admin.doctor.slots.large_keys import check_large_keys
 from redbroker.admin.doctor.slots.open_slots import describe_stopped_move
 from redbroker.admin.doctor.slots.paused_failovers import check_paused_failovers
-from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.resharding.nodes import load_cluster_view
 from redbroker.engine.redis.resharding.stopped_moves import find_stopped_moves
 
@@ -29,7 +29,7 @@ async def check_slots(engine: Engine, survey: LogSurvey) -> list[Finding]:
     contents = [METADATA]
     size_findings = []
     with contextlib.suppress(TimeoutError):  # a master that hangs has a finding of its own
-        async with timeout(MEASURE_S):
+        async with asyncio.timeout(MEASURE_S):
             contents = await load_contents(engine, survey)
             size_findings = await check_large_keys(engine, view, contents)
     moves = await find_stopped_moves(engine.storage, view)

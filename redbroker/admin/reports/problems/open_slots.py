@@ -1,5 +1,6 @@
 """The hash slots of a Redis Cluster whose move has stopped half way, and what RedBroker stores in them."""
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
@@ -8,7 +9,6 @@ from redbroker.admin import wiring
 from redbroker.admin.applications import load_descriptions
 from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys
 from redbroker.engine.slots import key_slot
 
@@ -39,7 +39,7 @@ async def load_open_slots(engine: Engine, wait_s: float) -> list[OpenSlot]:
     is_complete = False
     if sources and METADATA_SLOT not in sources:
         with contextlib.suppress(KafkaError, TimeoutError):
-            async with timeout(wait_s):
+            async with asyncio.timeout(wait_s):
                 async for name, key in _list_contents(engine):
                     names_by_slot.setdefault(key_slot(key), []).append(name)
                 is_complete = True

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from redbroker.admin import wiring
 from redbroker.admin.reports.problems.open_slots import OpenSlot, load_open_slots
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import MetaKeys, PartitionKeys
 
 if TYPE_CHECKING:
@@ -181,7 +180,7 @@ async def load_voters(
 async def try_within(timeout_s: float, loading: Awaitable[T]) -> T | None:
     """Return the result, or None after a KafkaError or `timeout_s`."""
     with contextlib.suppress(KafkaError, TimeoutError):
-        async with timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             return await loading
     return None
 

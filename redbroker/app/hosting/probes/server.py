@@ -20,7 +20,6 @@ import h11
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.periodic import repeat
 from redbroker.base.ports import listen_on_host
-from redbroker.base.timeouts import timeout
 from redbroker.security.addresses import PROBES, explain_refused_host, is_loopback
 from redbroker.settings.config import SettingsError
 
@@ -96,7 +95,7 @@ class HttpThread:
         """Read one request from a connection and respond, within `CONNECTION_S_MAX`. Errors only end the connection."""
         http = h11.Connection(h11.SERVER, REQUEST_BYTES_MAX)
         with contextlib.suppress(OSError, h11.ProtocolError):  # also TimeoutError
-            async with timeout(CONNECTION_S_MAX):
+            async with asyncio.timeout(CONNECTION_S_MAX):
                 while (request := http.next_event()) is h11.NEED_DATA:
                     http.receive_data(await self._loop.sock_recv(client, REQUEST_BYTES_MAX))
                     # Leave the interpreter to the app, so that clients that send byte by byte cannot slow it down.

@@ -21,7 +21,6 @@ from urllib.error import HTTPError, URLError
 import anyio
 from jwt import PyJWK, PyJWTError
 
-from redbroker.base.timeouts import timeout
 from redbroker.settings.pem import create_client_context
 
 if TYPE_CHECKING:
@@ -123,7 +122,7 @@ class KeySet:
     async def _load_keys(self) -> dict[str | None, AllowedPublicKeys]:
         """Return the keys, which a thread loads and parses. Raises `KeysUnavailable`, also after a timeout."""
         try:
-            async with timeout(2 * TIMEOUT_S):  # `download` has a limit for each step, but not for all
+            async with asyncio.timeout(2 * TIMEOUT_S):  # `download` has a limit for each step, but not for all
                 return await run_in_daemon_thread(lambda: parse_key_set(self._load()))
         except TimeoutError as error:
             raise ServerUnavailable(explain_error(error)) from None

@@ -18,7 +18,6 @@ import hiredis
 from redbroker.base.background import TaskSet, await_shielded
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import keep_running
-from redbroker.base.timeouts import timeout
 from redbroker.engine.groups.presence import Probe, create_holder
 from redbroker.engine.redis.connection import Connection, Owner, open_connection
 from redbroker.engine.redis.reply_errors import is_refusal
@@ -285,7 +284,7 @@ class RedisPresenceLink:
 async def _request_subscription(connection: Connection, channel: bytes) -> Any:
     """Send SSUBSCRIBE, and return its reply or an error."""
     try:
-        async with timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_S):
             [reply] = await connection.ask(("SSUBSCRIBE", channel))
     except TimeoutError as error:
         return error

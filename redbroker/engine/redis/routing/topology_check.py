@@ -14,7 +14,6 @@ import random
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.discovery import CLUSTER_COMMANDS, needs_node_list, parse_cluster_topology
 from redbroker.engine.redis.queries import ask
 from redbroker.engine.redis.replicas import parse_following_clients
@@ -131,7 +130,7 @@ class TopologyCheck:
         if connection is None:
             return None
         try:
-            async with timeout(self._settings.storage_timeout_ms / 1000 / 10):
+            async with asyncio.timeout(self._settings.storage_timeout_ms / 1000 / 10):
                 slots, info, shards = await connection.ask(*CLUSTER_COMMANDS)
                 nodes = None
                 if isinstance(info, bytes) and needs_node_list(info, shards):

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import Reminders
-from redbroker.base.timeouts import timeout
 from redbroker.features.jobs.rules.unique_purpose import Purpose, read_purpose
 
 if TYPE_CHECKING:
@@ -53,7 +52,7 @@ class FalseDuplicates:
 
     async def _compare(self, store: QueueStore, reminders: Reminders, purpose: Purpose, owner: RecordLocation) -> None:
         try:
-            async with timeout(CHECK_TIMEOUT_S):
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
                 comparison = await store.compare_unique(owner.topic, owner.id, owner.unique, purpose.digest)
         except KafkaError, TimeoutError:
             self._checked.clear()

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import DueStep
-from redbroker.base.timeouts import timeout
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.shares.reader import Delivery
 from redbroker.engine.shares.shares import AcquiredRange, ShareRules
@@ -231,7 +230,7 @@ class JobFetcher:
         await dispatcher.awaited_jobs.update_keys()
         pace.end_read(dispatcher.lent_slots.longest_awaited_id)
         with contextlib.suppress(TimeoutError):
-            async with timeout(pace.delay_s):
+            async with asyncio.timeout(pace.delay_s):
                 await dispatcher.has_room.wait()
 
     def wake(self) -> None:
@@ -260,7 +259,7 @@ class JobFetcher:
         has_room.clear()
         while not has_room.is_set():
             try:
-                async with timeout(min(COUNT_INTERVAL_S, self._locks.limits.call_interval_s / 2)):
+                async with asyncio.timeout(min(COUNT_INTERVAL_S, self._locks.limits.call_interval_s / 2)):
                     await has_room.wait()
             except TimeoutError:
                 self._read_errors.clear()  # no read is due, so none would show that they have ended

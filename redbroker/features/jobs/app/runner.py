@@ -23,7 +23,6 @@ from redbroker.app.calls.runner import Runner
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import DueStep, RerunCause
-from redbroker.base.timeouts import timeout
 from redbroker.base.troubles import Owner
 from redbroker.engine.interface import require_redis
 from redbroker.engine.reports.outage_reports import ReportedOutage
@@ -603,11 +602,11 @@ class QueueRunner(Runner):
         """Return the waiting jobs, leave the group, let running jobs finish within `drain_s`, and acknowledge all."""
         self._dispatcher.stop()
         with contextlib.suppress(TimeoutError):
-            async with timeout(LAST_CALLS_S):
+            async with asyncio.timeout(LAST_CALLS_S):
                 await self._membership.leave()  # the other members get the partitions now
         await self._executor.drain_running_jobs(cancel_timeout_s=LAST_CALLS_S)
         with contextlib.suppress(TimeoutError):
-            async with timeout(LAST_CALLS_S):
+            async with asyncio.timeout(LAST_CALLS_S):
                 await self._locks.flush()
                 if self._limiter is not None:
                     await self._limiter.exchange()  # gives the permits back

@@ -16,7 +16,6 @@ from typing_extensions import TypeVar
 
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.client.serializers import JSON, describe_error
 from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.app.awaited_job import AwaitedJob
@@ -308,7 +307,7 @@ class SentJob(Generic[R]):
     async def _has_ended(self) -> bool:
         """Return whether the job is known to have ended. After an error, it is not."""
         with contextlib.suppress(KafkaError, TimeoutError):
-            async with timeout(END_CHECK_S):
+            async with asyncio.timeout(END_CHECK_S):
                 state = await self._store.read(self.id)
             return state is not None and state.has_ended
         return False

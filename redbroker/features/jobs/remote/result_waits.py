@@ -9,7 +9,6 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.features.jobs.remote.calls import QueueCalls
@@ -48,7 +47,7 @@ class ResultWaits:
             return Waited()
         connection_name = self._free_names.pop()
         try:
-            async with timeout(wait_s + LATE_S):
+            async with asyncio.timeout(wait_s + LATE_S):
                 response = await self._calls.send_request(
                     "wait_for_result",
                     connection_name=connection_name,

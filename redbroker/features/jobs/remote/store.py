@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.folded_log import RateLimitedLog
-from redbroker.base.timeouts import timeout
 from redbroker.client.remote.brokers import GROUP_KEY_TYPE
 from redbroker.client.remote.remedies import BRIEF_WAIT_S, repeat
 from redbroker.engine.shares.delayed import ID_CHARACTERS
@@ -309,7 +308,7 @@ class RemoteStore:
             remaining_s = timeout_s - waited_s
             result = None
             try:
-                async with timeout(max(LAST_CALL_S, remaining_s)):
+                async with asyncio.timeout(max(LAST_CALL_S, remaining_s)):
                     result = await read_result()
                     if result is None and waited_s >= min(next_check_s, timeout_s):
                         next_check_s = waited_s + min(2 * next_check_s, CHECK_S_MAX)

@@ -1,5 +1,6 @@
 """Repeats calls to Redis that fail for a reason that can pass."""
 
+import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable
@@ -7,7 +8,6 @@ from typing import TypeVar
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import REFUSALS, ErrorCode, KafkaError, NotStoredError
-from redbroker.base.timeouts import timeout
 
 T = TypeVar("T")
 BACKOFF_S = 0.05
@@ -40,7 +40,7 @@ async def call_with_retries(
             backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
             await backoff.sleep()
             return await backoff.retry(call)
-        async with timeout(timeout_s):
+        async with asyncio.timeout(timeout_s):
             return await Backoff(BACKOFF_S, BACKOFF_S_MAX).retry(call, within_s=timeout_s)
     except TimeoutError:
         source = f" ({setting})" if setting else ""

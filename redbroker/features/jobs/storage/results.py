@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
-from redbroker.base.timeouts import timeout
 from redbroker.engine.joined_calls import JoinedCalls
 from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
@@ -497,7 +496,7 @@ class Results:
             counter = self._notifications.get_counter(key)
             result = None
             try:
-                async with timeout(max(LAST_CALL_S, end_s - now_s())):
+                async with asyncio.timeout(max(LAST_CALL_S, end_s - now_s())):
                     result = await read()
                     if result is None and now_s() >= min(next_check_s, end_s):
                         check_interval_s = min(2 * check_interval_s, CHECK_S_MAX)

@@ -11,7 +11,6 @@ from functools import lru_cache
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import ReplyError, connected
 from redbroker.engine.redis.discovery import OTHER_REPLIES_S, SINGLE_SLOT, select_newest
 from redbroker.engine.redis.queries import TIMEOUT_S, describe_connection_error
@@ -37,7 +36,7 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
     """
     last_status = _statuses.get(address)
     known_state = last_status.entry.state if last_status else ""
-    async with connected(address, access, timeout_s) as connection, timeout(timeout_s):
+    async with connected(address, access, timeout_s) as connection, asyncio.timeout(timeout_s):
         (reply,) = await connection.ask(("STATUS", compute_state_digest(known_state)))
         if isinstance(reply, ReplyError):  # up to version 0.6, STATUS takes no digest
             (reply,) = await connection.ask(("STATUS",))

@@ -19,7 +19,6 @@ from redbroker.app.values.missing_tags import build_tag_check
 from redbroker.app.values.schema_waits import waiting_for_registry
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode
-from redbroker.base.timeouts import timeout
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
 from redbroker.client.errors import DeliveryError, ProducerRecord, SerializationError
 from redbroker.client.values.serdes import SchemaSerde
@@ -127,7 +126,7 @@ class TopicSchema:
         in_handler = CURRENT_CALL.get() is not None
         with pause_time_limit(), waiting_for_registry():
             try:
-                async with timeout(None if in_handler else within_s), self._register_lock:
+                async with asyncio.timeout(None if in_handler else within_s), self._register_lock:
                     if self._id_prefix is None and time.monotonic() - self._rejected_s > REJECTED_S:
                         await self._retry_while_unavailable(self._register)
             except TimeoutError:

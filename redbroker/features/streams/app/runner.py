@@ -22,7 +22,6 @@ from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat, shorten_to_tick, sleep_to_tick
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
-from redbroker.base.timeouts import timeout
 from redbroker.base.troubles import Line, Owner, TroubleKey
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock, ManualClock
@@ -398,7 +397,7 @@ class StreamRunner(Runner, RebalanceListener):
                 await self._upstream.refresh(tasks)
             await asyncio.sleep(max(BLOCKED_MIN_DELAY_S, DELAY_PER_TASK_S * self._upstream.task_count))
             with contextlib.suppress(TimeoutError):
-                async with timeout(UPSTREAM_S):
+                async with asyncio.timeout(UPSTREAM_S):
                     await self._blocked.wait()
 
     async def _watch_silence(self, watch: SilenceWatch) -> None:

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.sending.app_loop import NotStartedError
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.client.serializers import describe_error
 from redbroker.engine.shares.delayed import new_id
 from redbroker.features.jobs.app.answers import ANSWER_PREFIX, decode_answer
@@ -115,7 +114,7 @@ class Caller:
             raise RuntimeError(IN_TRANSACTION.format(option="exactly_once=True"))
         try:
             with contextlib.suppress(TimeoutError):
-                async with timeout(request.left_s):
+                async with asyncio.timeout(request.left_s):
                     await self._prepare()
                     store = get_queue_store(self._sender, self._queue)
                     address = await store.find_reply_address()
@@ -162,7 +161,7 @@ class Caller:
         if request.without_reply is not None:
             raise self._build_timeout(request, request.without_reply)
         try:
-            async with timeout(LAST_READ_S):
+            async with asyncio.timeout(LAST_READ_S):
                 state = await get_queue_store(self._sender, self._queue).read(request.id)
         except KafkaError, TimeoutError:
             raise self._build_timeout(request, UNREACHABLE) from None

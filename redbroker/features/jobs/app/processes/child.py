@@ -14,7 +14,6 @@ from redbroker.app.calls.log_fields import log_fields
 from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.app.sending.time_limit import TimeLimit
 from redbroker.base.background import cancel_and_wait
-from redbroker.base.timeouts import timeout
 from redbroker.client.tracing import load_opentelemetry, make_trace_headers
 from redbroker.features.jobs.app.processes.failures import Failure, rebuild
 from redbroker.features.jobs.app.processes.forking import describe_exit
@@ -76,7 +75,7 @@ class Child:
     async def start(self) -> None:
         """Wait until the child has started its `around_process` hooks. Raises their exception, or TimeoutError."""
         try:
-            async with timeout(START_S) as limit:
+            async with asyncio.timeout(START_S) as limit:
                 await self._wait_for_outcome()
         except TimeoutError:
             if limit.expired():

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.features.streams.run.tasks.inputs import LIVE_MS
 from redbroker.features.streams.run.tasks.log_ends import load_end_offsets
 
@@ -226,5 +225,5 @@ class Waiter:
         if self._context.wait.holds_record:
             delay_s = BLOCKED_MAX_DELAY_S
         with contextlib.suppress(TimeoutError):
-            async with timeout(delay_s):
+            async with asyncio.timeout(delay_s):
                 await self._woken.wait()
