@@ -49,7 +49,7 @@ FULL = Sizes(400_000, 1_000_000, 3_000, 600, 2.0, 200_000, 20.0)
 QUICK = Sizes(150_000, 500_000, 1_000, 200, 1.0, 100_000, 5.0)
 
 Samples = dict[str, Sample]
-Turns = Generator[Samples, None, None]
+Turns = Generator[Samples]
 
 
 def run_client(

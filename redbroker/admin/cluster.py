@@ -11,7 +11,7 @@ from redbroker.base.errors import UsageError
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
     from redbroker.admin.reports import PartitionRange
-    from redbroker.admin.reports.catalog import Report, Result
+    from redbroker.admin.reports.catalog import Report
     from redbroker.base.errors import KafkaError
     from redbroker.base.types import TopicPartition
     from redbroker.engine.groups.group_list import ListedGroup
@@ -66,7 +66,7 @@ class Cluster(Protocol):
     def done_journals(self) -> ClientDoneJournals:
         """What groups have done beyond their commits. `group_positions.py` uses them."""
 
-    async def load_report(
+    async def load_report[Result](
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
         """Return a report of `reports/catalog.py` about the topic, group, queue or transactional id `name`."""

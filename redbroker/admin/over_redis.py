@@ -30,7 +30,7 @@ from redbroker.engine.rules.share_group import ShareGroup
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange
-    from redbroker.admin.reports.catalog import Report, Result
+    from redbroker.admin.reports.catalog import Report
     from redbroker.engine import Engine
     from redbroker.engine.groups.done_journals import DoneJournals
     from redbroker.engine.groups.group_list import ListedGroup
@@ -70,7 +70,7 @@ class OverRedis(Cluster):
     def done_journals(self) -> DoneJournals:
         return self.engine.done_journals
 
-    async def load_report(
+    async def load_report[Result](
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
         build = find_builder(report.name)

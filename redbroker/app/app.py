@@ -18,8 +18,6 @@ from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Unpack, cast, overload
 
-from typing_extensions import TypeVar
-
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.labels import find_calling_module
 from redbroker.app.calls.log_fields import wrap_logging
@@ -65,9 +63,6 @@ class DefaultLock(str):
 
 DEFAULT_LOCK = DefaultLock("1m")
 DEFAULT_JOB_RETRY = Retry()
-H = TypeVar("H", bound=Callable[..., Any])
-K = TypeVar("K", default=bytes)
-V = TypeVar("V", default=bytes)
 
 
 class RedBroker(StreamSources, EarlierAttributes):
@@ -156,7 +151,7 @@ class RedBroker(StreamSources, EarlierAttributes):
     # --- topics -------------------------------------------------------------------------------------------------
 
     @overload
-    def topic(
+    def topic[K = bytes, V = bytes](
         self,
         name: str,
         *,
@@ -172,7 +167,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         value_schema: Schema | None = None,
     ) -> TypedTopic[K, V]: ...
     @overload
-    def topic(
+    def topic[K = bytes, V = bytes](
         self,
         name: str,
         *,
@@ -187,7 +182,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         key_schema: Schema | None = None,
         value_schema: Schema | None = None,
     ) -> TypedTopic[K, V]: ...
-    def topic(
+    def topic[K = bytes, V = bytes](
         self,
         name: str,
         *,
@@ -232,7 +227,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         self._declared.add_topic(topic)
         return topic
 
-    def queue(
+    def queue[V = bytes](
         self,
         name: str,
         *,
@@ -389,7 +384,7 @@ class RedBroker(StreamSources, EarlierAttributes):
 
         return Inbox(self._declared, database, keep, replay)
 
-    def around_job(self, hook: H) -> H:
+    def around_job[H: Callable[..., Any]](self, hook: H) -> H:
         """Register a generator with one `yield` that runs around each attempt at a job, within its `timeout_s`.
 
         @app.around_job
@@ -406,7 +401,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         self._declared.hooks.job.append(Hook(hook, "job"))
         return hook
 
-    def around_handler(self, hook: H) -> H:
+    def around_handler[H: Callable[..., Any]](self, hook: H) -> H:
         """Register a generator with one `yield` that runs around each call of a handler, within its `timeout_s`.
 
         @app.around_handler
@@ -424,7 +419,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         self._declared.hooks.handler.append(Hook(hook, "ctx"))
         return hook
 
-    def around_process(self, hook: H) -> H:
+    def around_process[H: Callable[..., Any]](self, hook: H) -> H:
         """Register a generator with one `yield` for the start and the end of a process that handles jobs or records.
 
         @app.around_process
@@ -465,7 +460,7 @@ class RedBroker(StreamSources, EarlierAttributes):
     # --- sending -------------------------------------------------------------------------------------------------
 
     @runs_in_app_loop
-    async def send(
+    async def send[K = bytes, V = bytes](
         self,
         topic: str | TopicOf[K, V],
         value: V | None,

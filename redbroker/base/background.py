@@ -6,13 +6,12 @@ import contextvars
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from redbroker.base.errors import KafkaError
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 STEPS_MAX = 5_000
 """The limit for the pending steps of one `Bookkeeping`."""
@@ -32,11 +31,11 @@ class TaskSet(set[asyncio.Task[Any]]):
     The event loop keeps only weak references, so the garbage collector could destroy a task that is in no such set.
     """
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run the coroutine in a new task, which stays in this set until it ends."""
         return self.keep(asyncio.create_task(work))
 
-    def keep(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+    def keep[T](self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         """Add a task to this set until it ends, and return it."""
         self.add(task)
         task.add_done_callback(self.discard)
@@ -150,7 +149,7 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
         await asyncio.wait(existing_tasks)
 
 
-async def await_shielded(task: asyncio.Future[T]) -> T:
+async def await_shielded[T](task: asyncio.Future[T]) -> T:
     """Return the result of a task, or raise its error. A cancellation of the caller does not cancel the task.
 
     Use this instead of `asyncio.shield`. From Python 3.14 on, if the caller is cancelled and the task fails later,

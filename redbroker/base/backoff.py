@@ -5,11 +5,9 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from redbroker.base.errors import KafkaError
 
-T = TypeVar("T")
 DOUBLINGS_MAX = 10
 
 
@@ -41,7 +39,7 @@ class Backoff:
         """Count a failure, and sleep until the next attempt is due."""
         await asyncio.sleep(self.next_delay_s())
 
-    async def retry(
+    async def retry[T](
         self,
         call: Callable[[], Awaitable[T]],
         should_retry: Callable[[KafkaError], bool] = lambda error: error.retriable,

@@ -3,7 +3,7 @@
 import functools
 import inspect
 import logging
-import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterable
 from itertools import islice
 from types import SimpleNamespace
@@ -59,14 +59,8 @@ def resolve_signature(function: Callable[..., Any]) -> inspect.Signature:
     """
     # `source_signature` has the annotations as they are written. They are the fallback if one cannot be evaluated.
     try:
-        if sys.version_info >= (3, 14):
-            from annotationlib import Format
-
-            signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
-            source_signature = inspect.signature(function, annotation_format=Format.STRING)
-        else:
-            signature = inspect.signature(function)
-            source_signature = signature
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
+        source_signature = inspect.signature(function, annotation_format=Format.STRING)
     except (TypeError, ValueError) as error:
         if isinstance(function, functools.partial) and isinstance(error.__cause__, TypeError):
             raise TypeError(f"A partial is wrong: {error.__cause__}. Fix: correct its arguments.") from None

@@ -10,9 +10,6 @@ import enum
 import re
 import sys
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class ErrorCode(enum.IntEnum):
@@ -279,7 +276,7 @@ def _get_default_message(code: ErrorCode) -> str:
     return MESSAGES.get(code) or code.name.replace("_", " ").capitalize() + "."
 
 
-def value_or_raise(value: T | Exception) -> T:
+def value_or_raise[T](value: T | Exception) -> T:
     """Return the value, or raise it if it is an error: for results that carry errors as values."""
     if isinstance(value, Exception):
         raise value

@@ -5,14 +5,11 @@ No other module uses one. tests/base/test_python_internals.py fails if a version
 
 import asyncio
 import atexit
-import inspect
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class FutureMixin:
@@ -37,14 +34,6 @@ class FutureMixin:
             return None
         arguments = self._make_cancelled_error().args
         return arguments[0] if arguments else None
-
-
-def mark_as_async(function: T) -> T:
-    """Mark a function as async, so that `unittest.mock` and frameworks await it."""
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(function)
-    function._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
-    return function
 
 
 def has_standard_executor(loop: asyncio.AbstractEventLoop, *stand_ins: type[ThreadPoolExecutor]) -> bool:

@@ -1,11 +1,9 @@
 """Types and functions that all layers use."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-
-T = TypeVar("T")
 
 GROUP_ID_BYTES_MAX = 32_767
 """The longest string in Kafka's protocol. Flexible versions could contain a longer one."""
@@ -47,7 +45,7 @@ def format_record_position(topic: str, partition: int, offset: int) -> str:
     return f"{topic}:{partition}:{offset}"
 
 
-def split_into_chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def split_into_chunks[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Split a sequence into parts of at most `size` items."""
     for start in range(0, len(items), size):
         yield items[start : start + size]

@@ -18,7 +18,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Generator
 from time import monotonic, perf_counter
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import anyio
 
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 EXCHANGE_S = 0.25
@@ -354,7 +353,7 @@ class Quotas:
         return True
 
 
-class Timed(Awaitable[T]):
+class Timed[T](Awaitable[T]):
     """Awaits a handler, and measures how long it occupies the event loop. Its waiting does not count."""
 
     __slots__ = ("_awaitable", "seconds")

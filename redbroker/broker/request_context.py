@@ -7,7 +7,7 @@ is in Redis. The exceptions are `fetch_sessions` and `share_sessions`, which cli
 import asyncio
 import logging
 from collections.abc import Awaitable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from redbroker.admin.caller import Caller
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.settings.config import Settings
 
-T = TypeVar("T")
 
 DENIED_PAUSE_MS = 100
 EXPLAINED_MAX = 100
@@ -128,7 +127,7 @@ class Broker:
         """Kafka's broker id of this worker."""
         return self.engine.workers.node_id
 
-    async def delay(self, wait: Awaitable[T]) -> T:
+    async def delay[T](self, wait: Awaitable[T]) -> T:
         """Return the result of `wait`. As soon as the worker drains, cancel it and raise `Draining`.
 
         Handlers use `RequestContext.delay`, which also asks for the client's permission again.
@@ -240,7 +239,7 @@ class RequestContext(Caller):
         """True if an ACL has changed since the request began. After a wait, the handler must then check again."""
         return self.broker.authorizer.version != self._acl_version
 
-    async def delay(self, wait: Awaitable[T]) -> T:
+    async def delay[T](self, wait: Awaitable[T]) -> T:
         """Return the result of `wait`. As soon as the worker drains, cancel it and raise `Draining`.
 
         Handlers must use this for every wait for an event, for example for more records or for other members. If the

@@ -4,7 +4,7 @@ import asyncio
 import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from redbroker.features.mirror.source import Source
     from redbroker.features.mirror.status import MirrorStatus
 
-T = TypeVar("T")
 
 app = typer.Typer(no_args_is_help=True, help="Copy topics from Kafka with their offsets, while clients move.")
 
@@ -148,7 +147,7 @@ def return_(
     print(f"group {group} can continue in Kafka: {format_count(offset_count, 'offset')} committed there")
 
 
-def _run_with_engine_and_kafka(
+def _run_with_engine_and_kafka[T](
     servers: str,
     config: Path | None,
     options: list[str] | None,

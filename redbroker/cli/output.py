@@ -4,7 +4,7 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from redbroker.admin.wording import format_duration
 from redbroker.base.command_lines import continue_message
@@ -15,8 +15,6 @@ from redbroker.cli.shared import Format, warn
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
     from rich.segment import Segment
-
-T = TypeVar("T")
 
 
 PIPE_WIDTH = 10_000
@@ -38,7 +36,7 @@ def print_result(output: Format, sentence: str, value: Any) -> None:
         print(sentence)
 
 
-def print_page(output: Format, value: T, render: Callable[[T], RenderableType]) -> None:
+def print_page[T](output: Format, value: T, render: Callable[[T], RenderableType]) -> None:
     """Print a value as JSON, or as `render` shows it to people."""
     if output is Format.JSON:
         print_json(value)
@@ -131,7 +129,7 @@ def build_table(rows: Sequence[Mapping[str, Any]]) -> RenderableType:
     return rich_table
 
 
-async def watch(
+async def watch[T](
     read: Callable[[], Awaitable[T]], render: Callable[[T], RenderableType], every_s: float, output: Format
 ) -> NoReturn:
     """Read and print a value every `every_s` seconds: as a live page on a terminal, else one after another.
@@ -155,7 +153,7 @@ async def watch(
             value = await _read_next_value(read, every_s)
 
 
-async def _read_next_value(read: Callable[[], Awaitable[T]], every_s: float) -> T:
+async def _read_next_value[T](read: Callable[[], Awaitable[T]], every_s: float) -> T:
     """Wait `every_s` seconds, and return the result of `read`. After retriable errors, warn once and keep trying."""
     import asyncio
 

@@ -5,7 +5,7 @@ import gc
 import re
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import UsageError
 from redbroker.cli import login
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from redbroker.admin.remote.through_port import ThroughPort
     from redbroker.client.connection import Connection
     from redbroker.settings.config import Settings
-
-T = TypeVar("T")
 
 
 def load_cluster_settings(storage: str | None, **overrides: Any) -> Settings:
@@ -112,7 +110,7 @@ def build_connection(settings: Settings) -> Connection:
     return connection
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run one coroutine on uvloop where it is available, else on asyncio's own loop."""
     try:
         return _run_in_new_loop(work)
@@ -120,7 +118,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
         work.close()  # avoids the warning "never awaited" if Ctrl-C came before the coroutine started
 
 
-def _run_in_new_loop(work: Awaitable[T]) -> T:
+def _run_in_new_loop[T](work: Awaitable[T]) -> T:
     """Turn on garbage collection, which is off during the imports, and run `work` in a new event loop."""
 
     async def await_work() -> T:

@@ -8,7 +8,7 @@ import json
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
-
-T = TypeVar("T")
 
 
 class Format(enum.StrEnum):
@@ -75,7 +73,7 @@ def print_note(sentence: str) -> None:
         print(f"note: {sentence}", file=sys.stderr)
 
 
-def run_with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T:
+def run_with_engine[T](settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T:
     """Open the engine, run the work with it, and close it.
 
     If a change of metadata or of a group is stored, but a missing replica does not confirm it, this prints a warning
@@ -95,14 +93,14 @@ def run_with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) 
     return run(connect_and_work())
 
 
-def run_over_redis(settings: Settings, work: Callable[[OverRedis], Awaitable[T]]) -> T:
+def run_over_redis[T](settings: Settings, work: Callable[[OverRedis], Awaitable[T]]) -> T:
     """Connect to Redis, run `work` with the cluster, disconnect, and return its result."""
     from redbroker.admin.over_redis import OverRedis
 
     return run_with_engine(settings, lambda engine: work(OverRedis(engine)))
 
 
-def run_with_cluster(settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:
+def run_with_cluster[T](settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:
     """Connect, run `work` with the cluster, disconnect, and return its result.
 
     This uses the Kafka port if the settings have a `bootstrap_server`, and else Redis.

@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Unpack, cast
 
 from redbroker.base.durations import Duration
 from redbroker.client.blocking_client import Blocking
@@ -39,16 +39,14 @@ if TYPE_CHECKING:
 
 __all__ = ["Admin", "Consumer", "Producer"]  # noqa: F822
 
-P = ParamSpec("P")
-T = TypeVar("T")
-A = TypeVar("A")
-
 
 OUTSTANDING_MAX = 10_000
 """Records that `send_nowait` accepts while none of them is done; the next call waits."""
 
 
-def from_async(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+def from_async[A, **P, T](
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
     """Return the blocking version of an async client's method, with the same arguments, result and docstring."""
     name = method.__name__
 
@@ -60,7 +58,7 @@ def from_async(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> C
     return blocking
 
 
-def from_sync(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[Any, P], T]:
+def from_sync[A, **P, T](method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Return the blocking version of an async client's synchronous method.
 
     The method still runs in the thread of the event loop, because async clients are not thread-safe. `from_async` does

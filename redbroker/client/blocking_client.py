@@ -6,13 +6,11 @@ import functools
 import inspect
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from redbroker.client.forks import after_fork, check_fork
 from redbroker.client.loop_call import LoopCall
 from redbroker.client.loop_thread import ClientClosed, Portal, SharedLoop, run_call
-
-Self = TypeVar("Self", bound="Blocking")
 
 
 class Blocking:
@@ -35,7 +33,7 @@ class Blocking:
         self._portal: Portal | None = None
         self._calls: set[LoopCall[Any]] = set()
 
-    def open(self: Self) -> Self:
+    def open[Self: Blocking](self: Self) -> Self:
         """Connect and return this client, where `with` cannot be used. Call `close` afterwards.
 
         Raises RuntimeError if the client is open already, and `KafkaError` if it cannot connect.
@@ -78,7 +76,7 @@ class Blocking:
         finally:
             LOOP.release()
 
-    def __enter__(self: Self) -> Self:
+    def __enter__[Self: Blocking](self: Self) -> Self:
         return self.open()
 
     def __exit__(

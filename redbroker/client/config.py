@@ -8,7 +8,7 @@ name raises an error that suggests the closest known one.
 import logging
 from collections.abc import Collection, Mapping
 from functools import lru_cache
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -16,8 +16,6 @@ from redbroker.base.errors import suggest_similar_name
 from redbroker.client.foreign_settings import get_advice
 from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, normalise_setting_name
 from redbroker.settings.fields import convert_to_setting_unit
-
-C = TypeVar("C", bound="ClientConfig")
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +43,7 @@ class ClientConfig(BaseModel):
     client_id: str = Field("redbroker", max_length=200, description="Name of this client in groups and logs.")
 
 
-def build_configs(
+def build_configs[C: ClientConfig](
     model: type[C],
     storage_url: str | None,
     mapping: Mapping[str, Any] | None,
@@ -97,7 +95,7 @@ def _format_hint(model: type[ClientConfig], name: str, arguments: Collection[str
     return suggest_similar_name(name, valid_names - set(model.unavailable))
 
 
-def _validate(model: type[C], settings: Mapping[str, Any]) -> C:
+def _validate[C: ClientConfig](model: type[C], settings: Mapping[str, Any]) -> C:
     """Return the config with these settings. Raises SettingsError for the first wrong one."""
     try:
         return model(**settings)

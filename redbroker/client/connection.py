@@ -13,7 +13,7 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from redbroker.base.background import Bookkeeping
 from redbroker.base.errors import KafkaError
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
 
 __all__ = ["Connection", "configure_client"]
-
-C = TypeVar("C", bound=ClientConfig)
 
 
 class ConnectionConfig(ClientConfig):
@@ -186,7 +184,7 @@ def _warn_of_unused(settings: Settings) -> None:
             warn_once(f"{name} has no effect with kafka://, where the brokers decide it. Fix: remove it.")
 
 
-def configure_client(
+def configure_client[C: ClientConfig](
     model: type[C], storage: str | Connection | None, mapping: Mapping[str, Any] | None, keywords: Mapping[str, Any]
 ) -> tuple[C, Connection, bool]:
     """Return a client's config, its connection, and whether that is shared. Raises SettingsError.

@@ -9,12 +9,9 @@ import contextlib
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class LoopCall(Generic[T]):
+class LoopCall[T]:
     """One call of `work` in `loop`, with the context variables of its caller. Any thread can cancel it, at any time.
 
     `on_done` is called with this object in `loop`, however the call has ended.

@@ -3,14 +3,11 @@
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 if TYPE_CHECKING:
     from starlette.requests import Request
-
-
-Row = TypeVar("Row")
 
 
 class Listing:
@@ -43,7 +40,7 @@ class Listing:
         """Return True if the name contains `name_filter`. Upper and lower case are the same."""
         return self.name_filter.casefold() in name.casefold()
 
-    def select_page(self, rows: Iterable[Row]) -> list[Row]:
+    def select_page[Row](self, rows: Iterable[Row]) -> list[Row]:
         """Sort all rows, and return those of the requested page, or of the last one if there are fewer pages.
 
         This also sets `total`, `page_count` and `page_number`.

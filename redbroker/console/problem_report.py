@@ -6,7 +6,7 @@ Pages have no rules of their own about what is wrong: see redbroker/admin/report
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, get_args
+from typing import TYPE_CHECKING, NamedTuple, get_args
 from urllib.parse import quote
 
 from redbroker.admin.reports.dead_letters import DeadLetterRow, load_open_dead_letters
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.service_rows import MapPart, ServiceMap
     from redbroker.console.history import History
 
-T = TypeVar("T")
 
 WAIT_S = 1.0
 PATIENT_WAIT_S = 15.0
@@ -132,7 +131,7 @@ async def _load_shared_work(
     return facts, dead_letters
 
 
-async def _read_within(wait_s: float, reading: Awaitable[T]) -> T | None:
+async def _read_within[T](wait_s: float, reading: Awaitable[T]) -> T | None:
     with contextlib.suppress(KafkaError, TimeoutError):
         async with asyncio.timeout(wait_s):
             return await reading

@@ -10,7 +10,7 @@ storage directly in the same iteration, so await it before you send one that dep
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.scripts import Script, joined_script, script
@@ -19,7 +19,6 @@ from redbroker.engine.slots import key_slot
 if TYPE_CHECKING:
     from redbroker.engine.storage import Argument, Storage
 
-T = TypeVar("T")
 
 CALLS_MAX = 64
 """So many calls are joined at most, because Redis serves no other client while a script runs."""
@@ -176,7 +175,7 @@ class JoinedCalls:
         return asyncio.ensure_future(reply)
 
 
-def pack_columns(rows: Iterable[Sequence[T]]) -> tuple[str, list[T]]:
+def pack_columns[T](rows: Iterable[Sequence[T]]) -> tuple[str, list[T]]:
     """Return the layout and the values of rows of equal length, column by column, for lua/lib/joined_calls.lua.
 
     A column whose values are all equal has only one of them, and `=` in the layout. Any other column has `*`.

@@ -4,9 +4,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -62,7 +59,7 @@ def count_load(nbytes: int) -> None:
         loads.nbytes += nbytes
 
 
-def count_reply(reply: T) -> T:
+def count_reply[T](reply: T) -> T:
     """Add the bytes of a Redis reply to what the current request has loaded, and return the reply unchanged."""
     if LOADS.get():
         values = reply if isinstance(reply, list) else [reply]

@@ -6,7 +6,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.base import anyio_scopes
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 RETRY_S = 2.0
-T = TypeVar("T")
 
 
 def preload(settings: Settings) -> None:
@@ -105,7 +104,9 @@ def is_outage(error: BaseException) -> bool:
     return is_temporary(error) and not is_topic_missing
 
 
-async def wait_for_storage(settings: Settings, attempt: Callable[[], Awaitable[T]], outage: Outage | None = None) -> T:
+async def wait_for_storage[T](
+    settings: Settings, attempt: Callable[[], Awaitable[T]], outage: Outage | None = None
+) -> T:
     """Call `attempt` and return its result. After a temporary error, retry for up to `storage_start_ms`.
 
     Redis may not be ready yet, because containers start in any order, or because a failover is under way. With the

@@ -1,12 +1,9 @@
 """Tracks who has how much of something that all clients share, for example of the connections of a worker."""
 
 from collections.abc import Iterable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class ItemsByOwner(Generic[T]):
+class ItemsByOwner[T]:
     """A set of items, each with an owner such as a user or a machine. Every method takes constant time."""
 
     def __init__(self) -> None:

@@ -15,12 +15,10 @@ import json
 import math
 from collections.abc import Mapping
 from itertools import chain
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.security.addresses import is_address, normalize_address
-
-T = TypeVar("T")
 
 PRODUCER_BYTES: Final = "producer_byte_rate"
 CONSUMER_BYTES: Final = "consumer_byte_rate"
@@ -211,7 +209,7 @@ KAFKA_ORDER_OF_FEW = ("client-id", "user", "ip", CONSUMER_BYTES, MUTATIONS, REQU
 """Kafka's order is that of a Java HashMap, whose table is smaller for up to three quotas."""
 
 
-def sort_in_kafka_order(values: Mapping[str, T]) -> list[tuple[str, T]]:
+def sort_in_kafka_order[T](values: Mapping[str, T]) -> list[tuple[str, T]]:
     """Return the items of an entity's names, or of its quotas, in the order of Kafka's responses.
 
     The order matters because clients compare these lists. It is that of a Java HashMap, and differs for up to three

@@ -5,6 +5,7 @@ pydantic can do this, too. But then a worker would start 0.1 s later, and need 1
 
 import os
 import re
+from annotationlib import Format, get_annotations
 from ast import literal_eval
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -91,10 +92,11 @@ def collect_fields(cls: type) -> dict[str, Field]:
     """
     fields = {}
     for base in cls.__mro__:
+        annotations = get_annotations(base, format=Format.STRING)
         for name, attribute in vars(base).items():
             if isinstance(attribute, Field):
                 attribute.name = name
-                attribute.type = base.__annotations__[name]
+                attribute.type = annotations[name]
                 attribute.repr = attribute.repr and not name.endswith(SECRET_FILE_SUFFIXES)
                 fields[name] = attribute
     return fields

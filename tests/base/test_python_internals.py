@@ -5,12 +5,11 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
-from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
 from redbroker.base.background import get_running_loop_or_none
-from redbroker.base.python_internals import FutureMixin, forget_running_loop, has_standard_executor, mark_as_async
+from redbroker.base.python_internals import FutureMixin, forget_running_loop, has_standard_executor
 
 pytestmark = pytest.mark.slow
 
@@ -39,14 +38,6 @@ async def test_asyncio_accepts_an_imitation_of_a_future() -> None:
     assert (result, type(error), error.args) == (1, asyncio.CancelledError, ("why",))
     with pytest.raises(asyncio.CancelledError, match="why"):
         await asyncio.gather(cancelled)
-
-
-def test_the_mock_of_a_marked_function_is_async() -> None:
-    class Service:
-        @mark_as_async
-        def send(self) -> None: ...
-
-    assert isinstance(create_autospec(Service)().send, AsyncMock)
 
 
 def test_an_event_loop_has_the_standard_executor_until_the_program_sets_one() -> None:

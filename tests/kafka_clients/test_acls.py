@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from aiokafka import AIOKafkaConsumer
@@ -36,8 +36,6 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-T = TypeVar("T")
-
 ANY_ACL = AclBindingFilter(
     ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY
 )
@@ -57,7 +55,7 @@ def as_user(worker: Worker, user: str, **config: Any) -> dict[str, Any]:
     return librdkafka(login) | {name.replace("_", "."): value for name, value in config.items()}
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def in_thread[T](work: Callable[[], T]) -> T:
     """Run a blocking client. The worker runs in the event loop of the test."""
     return await asyncio.wait_for(asyncio.to_thread(work), 30)
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import httpx
@@ -20,7 +20,6 @@ from redbroker.console.hosting import serving
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.settings.config import Settings
 
-T = TypeVar("T")
 QUICK: dict[str, Any] = {"timeout": 20, "verify": False}
 """By default, httpx loads all certificates for each request, which takes 80 ms."""
 HISTORIES: dict[asyncio.AbstractEventLoop, History] = {}
@@ -69,7 +68,7 @@ class Site:
         assert response.status_code == status, response.text
         return " ".join(re.sub(r"<[^>]+>", " ", response.text.replace("<wbr>", "")).split())
 
-    def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Use the same storage with the SDK.
 
         Afterwards, the console's sample has all of the work. One that it took meanwhile could have any part of it.

@@ -9,13 +9,12 @@ import os
 import re
 import shutil
 from collections.abc import Iterator
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import pytest
 
 SKIPPED = "Skipped: install "
 REQUIRED = re.compile("allows no skip; fix: install (.*)")
-T = TypeVar("T")
 
 
 def missing(tool: str, why: str = "") -> NoReturn:
@@ -31,7 +30,7 @@ def need(program: str, *other_names: str) -> str:
     return next(filter(None, map(shutil.which, (program, *other_names))), None) or missing(program)
 
 
-def fetched(found: T | str, tool: str) -> T:
+def fetched[T](found: T | str, tool: str) -> T:
     """Return what npm or Maven has fetched. A string is the reason why they have not."""
     return missing(tool, found) if isinstance(found, str) else found
 

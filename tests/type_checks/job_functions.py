@@ -2,12 +2,10 @@
 
 import functools
 from collections.abc import Callable
-from typing import Concatenate, ParamSpec, TypeVar, assert_type
+from typing import Concatenate, assert_type
 
 from redbroker import Job, RedBroker
 
-P = ParamSpec("P")
-R = TypeVar("R")
 work = RedBroker().queue("work")
 
 
@@ -65,7 +63,7 @@ async def choose_the_queue() -> None:
 class Session: ...
 
 
-def with_session(function: Callable[Concatenate[Session, P], R]) -> Callable[P, R]:
+def with_session[**P, R](function: Callable[Concatenate[Session, P], R]) -> Callable[P, R]:
     @functools.wraps(function)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
         return function(Session(), *args, **kwargs)

@@ -11,7 +11,7 @@ from redbroker.client.remote.brokers import Brokers, is_lost, raise_if_error
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange
-    from redbroker.admin.reports.catalog import Report, Result
+    from redbroker.admin.reports.catalog import Report
     from redbroker.client.remote.leaders import Part, PartitionApi
     from redbroker.security.permissions import Permission
 
@@ -77,7 +77,7 @@ class PortConnection:
             return error.code is ErrorCode.SASL_AUTHENTICATION_FAILED
         return False
 
-    async def load_report(
+    async def load_report[Result](
         self, report: Report[Result], name: str = "", ranges: Iterable[PartitionRange] = (), /, **options: str
     ) -> Result:
         """Ask the worker for a report of `reports/catalog.py`, and return its parsed JSON."""

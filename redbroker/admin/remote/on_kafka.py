@@ -21,7 +21,7 @@ from redbroker.wire.consumer_protocol import read_assignment
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange
-    from redbroker.admin.reports.catalog import Report, Result
+    from redbroker.admin.reports.catalog import Report
     from redbroker.admin.reports.groups import GroupOffsets
     from redbroker.engine.log.log import Bounds
     from redbroker.engine.metadata.topic import Topic
@@ -52,7 +52,7 @@ class OnKafka(ThroughEngine):
     requests.
     """
 
-    async def load_report(
+    async def load_report[Result](
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
         """Build a report from Kafka's requests. It has only the keys that the admin client reads."""

@@ -20,7 +20,7 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange
-    from redbroker.admin.reports.catalog import Report, Result
+    from redbroker.admin.reports.catalog import Report
     from redbroker.base.types import TopicPartition
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.reports.key_requests import KeyRequest
@@ -56,7 +56,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
     def done_journals(self) -> RemoteDoneJournals:
         return RemoteDoneJournals(self.connection.brokers)
 
-    async def load_report(
+    async def load_report[Result](
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
         return await self.connection.load_report(report, name, ranges, **options)

@@ -6,7 +6,7 @@ are in their feature.
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.dead_letters import DeadLetterRow
@@ -27,11 +27,9 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.work import WorkRow
     from redbroker.engine.groups.renames import Rename
 
-Result = TypeVar("Result")
-
 
 @dataclass(frozen=True)
-class Report(Generic[Result]):
+class Report[Result]:
     """A report that a caller can ask for. `Result` is the type of its JSON value."""
 
     name: str

@@ -26,15 +26,15 @@ from redbroker.admin.reports import (
     waiting_keys,
     work,
 )
-from redbroker.admin.reports.catalog import Report, Result
+from redbroker.admin.reports.catalog import Report
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
 
-Builder = Callable[["Engine", ReportRequest], Awaitable[Result]]
+type Builder[Result] = Callable[[Engine, ReportRequest], Awaitable[Result]]
 
 
-def bind(report: Report[Result], build: Builder[Result]) -> tuple[str, Builder[object]]:
+def bind[Result](report: Report[Result], build: Builder[Result]) -> tuple[str, Builder[object]]:
     """Return an entry of `REPORTS`. The signature lets mypy check that `build` returns the type of the report."""
     return report.name, build
 

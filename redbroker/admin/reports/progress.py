@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 
 import orjson
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.rules.group import Group
 
-T = TypeVar("T")
 
 RECORDS_MAX = 500
 """The most records that one request can name."""
@@ -141,7 +140,7 @@ async def _add_backlog(engine: Engine, row: ProgressRow, times_ms: Collection[in
         await wiring.stream_backlog.add_to_progress(engine, row, times_ms, request)
 
 
-def _parse_list(request: ReportRequest, name: str, item_type: type[T], *, items_are: str) -> list[T]:
+def _parse_list[T](request: ReportRequest, name: str, item_type: type[T], *, items_are: str) -> list[T]:
     """Parse an option that is a JSON list. Raises `UsageError` unless it has up to `RECORDS_MAX` items of this type."""
     error = UsageError(f"the option {name} is a list of up to {RECORDS_MAX} {items_are}")
     try:

@@ -5,7 +5,7 @@ import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping
-from typing import TYPE_CHECKING, NotRequired, TypedDict, TypeVar
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from redbroker.admin.wording import format_duration
 from redbroker.base.command_lines import format_command
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.rules.group import Group
 
-T = TypeVar("T")
 
 NO_MEMBER = ""
 """Stands for a member id: the keys whose partitions no member reports now."""
@@ -232,7 +231,7 @@ def build_key_rows(group: str, reports: Mapping[str, KeyReport], request: Report
     return take_turns(rows_by_cause.values())
 
 
-def take_turns(lists: Iterable[list[T]]) -> list[T]:
+def take_turns[T](lists: Iterable[list[T]]) -> list[T]:
     """Return the first item of each list, then the second of each, and so on."""
     return [item for turn in itertools.zip_longest(*lists) for item in turn if item is not None]
 

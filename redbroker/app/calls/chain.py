@@ -12,7 +12,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.after_set import read_after_set_ids
 from redbroker.app.calls.attempt_errors import AttemptErrors, release_after_attempt
@@ -32,9 +32,6 @@ if TYPE_CHECKING:
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
 
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 DURATION_BOUNDS_S = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
 """The upper bounds of the buckets in a histogram of the durations of attempts."""
@@ -95,7 +92,7 @@ class Chain:
         self.counts = Counts()
         self.tracebacks = LoggedTracebacks()
 
-    async def run_attempt(
+    async def run_attempt[T, R](
         self,
         work: Callable[[T, Any], Awaitable[R]],
         subject: T,

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import get_app_loop, runs_in_app_loop
@@ -16,9 +16,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
 
 __all__ = ["Context", "SendingContext"]
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class SendingContext:
@@ -37,7 +34,7 @@ class SendingContext:
         return None if self.app is None else get_app_loop(self.app)
 
     @runs_in_app_loop
-    async def send(
+    async def send[K, V](
         self,
         topic: str | TopicOf[K, V],
         value: V | None,

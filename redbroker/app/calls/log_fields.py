@@ -17,7 +17,7 @@ import functools
 import logging
 from collections.abc import Callable, MutableMapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.base.logs import escape_controls
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 __all__ = ["LogFields", "add_log_fields", "describe_record", "log_fields", "wrap_formats", "wrap_logging"]
 
-Event = TypeVar("Event", bound=MutableMapping[str, Any])
 
 DEFAULT_FIELDS = {"topic": "-", "partition": -1, "offset": -1, "group": "-", "attempt": 0}
 """What a format shows outside of handlers. Numbers stay numbers, for `%(offset)d`."""
@@ -115,7 +114,7 @@ def get_current_record() -> tuple[ConsumerRecord, str, str] | None:
     return record, topic, group
 
 
-def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
+def add_log_fields[Event: MutableMapping[str, Any]](_logger: object, _method: str, event: Event) -> Event:
     """Add the fields of the running handler or job to an event of structlog, and return the event.
 
         structlog.configure(processors=[add_log_fields, structlog.processors.JSONRenderer()])

@@ -15,7 +15,7 @@ import queue
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from redbroker.app.calls.error_context import note_failure_context
 from redbroker.app.calls.timed_out_calls import TimedOutCalls
@@ -23,7 +23,6 @@ from redbroker.base.python_internals import has_standard_executor
 from redbroker.base.tracebacks import release_frames
 from redbroker.client.errors import to_ordinary_exception
 
-T = TypeVar("T")
 EXECUTOR_PROBE_S = 5.0
 """How long the start of an app waits for a free thread of uvloop. After that, its executor is replaced when one is."""
 QueuedCall = Callable[[], bool]
@@ -46,7 +45,7 @@ HELD_BY_THREADS = contextvars.ContextVar[Held | None]("redbroker_held_by_threads
 class ContextExecutor(ThreadPoolExecutor):
     """Runs each call in the context of its caller, as `asyncio.to_thread` does."""
 
-    def submit(self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Run a call in a thread."""
         return super().submit(contextvars.copy_context().run, call, *args, **kwargs)
 

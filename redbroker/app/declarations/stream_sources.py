@@ -6,8 +6,6 @@ from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
-from typing_extensions import TypeVar
-
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.base.durations import Span
 from redbroker.base.late_module import LateModule
@@ -21,16 +19,12 @@ else:
     streams = LateModule("redbroker.features.streams.app.declarations")
 
 
-Key = TypeVar("Key", default=str)
-Value = TypeVar("Value", default=Any)
-
-
 class StreamOptions(TypedDict, total=False):
     """Further arguments of `RedBroker.stream`, which describes them."""
 
     timestamp: Callable[[Any], int | datetime] | None
     partitions: int | None
-    on_failure: streams.OnFailure | None
+    on_failure: "streams.OnFailure | None"  # noqa: UP037 - a TypedDict evaluates it at once, which would load streams
     dlq: str | None
 
 
@@ -60,7 +54,7 @@ class StreamSources(ABC):
         """Declare a topic."""
 
     @overload
-    def stream(
+    def stream[Key = str, Value = Any](
         self, topic: str, *, key: type[Key] = ..., value: type[Value] = ..., **options: Unpack[StreamOptions]
     ) -> streams.Stream[Key, Value]: ...
     @overload
@@ -100,7 +94,7 @@ class StreamSources(ABC):
         )
 
     @overload
-    def table(
+    def table[Key = str, Value = Any](
         self, topic: str, *, key: type[Key] = ..., value: type[Value] = ..., **options: Unpack[TableOptions]
     ) -> streams.Table[Key, Value]: ...
     @overload
@@ -161,7 +155,7 @@ class StreamSources(ABC):
         return streams.add_versioned_table(records, store or topic, history_ms)
 
     @overload
-    def global_table(
+    def global_table[Key = str, Value = Any](
         self, topic: str, *, key: type[Key] = ..., value: type[Value] = ..., **options: Unpack[GlobalTableOptions]
     ) -> streams.GlobalTable[Key, Value]: ...
     @overload

@@ -3,9 +3,7 @@
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Unpack, overload
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
 
 from redbroker.app.declarations.result_keys import describe_key_mismatch
 from redbroker.app.retries import NEVER, Retry
@@ -48,10 +46,6 @@ else:
 
 
 DRAIN_S = 10.0
-K = TypeVar("K", default=bytes)
-V = TypeVar("V", default=bytes)
-R = TypeVar("R")
-H = TypeVar("H", bound=Callable[..., Any])
 
 
 class Owner(Protocol):
@@ -63,7 +57,7 @@ class Owner(Protocol):
     def check_not_running(self, addition: str, fix: str) -> None: ...
 
 
-def keywords_only(usage: str) -> Callable[[H], H]:
+def keywords_only[H: Callable[..., Any]](usage: str) -> Callable[[H], H]:
     """Make a method raise a TypeError that shows its `usage` if it is used as a decorator without parentheses."""
 
     def decorate(method: H) -> H:
@@ -78,7 +72,7 @@ def keywords_only(usage: str) -> Callable[[H], H]:
     return decorate
 
 
-class TypedTopic(Generic[K, V]):
+class TypedTopic[K = bytes, V = bytes]:
     """A topic with the types of its keys and values: it sends such records, and registers handlers for them.
 
     `app.topic(…)` returns it. Everything it can do:
@@ -288,7 +282,7 @@ class TypedTopic(Generic[K, V]):
         self, *, group: str, to: str | None = None, batch: None = None, **options: Unpack[Options]
     ) -> Decorator[V, Context]: ...
     @overload
-    def subscribe(
+    def subscribe[R](
         self, *, group: str, to: TypedTopic[Any, R], batch: None = None, **options: Unpack[Options]
     ) -> DecoratorWithResult[V, Context, R]: ...
     @overload
@@ -302,7 +296,7 @@ class TypedTopic(Generic[K, V]):
         **options: Unpack[Options],
     ) -> BatchDecorator[V, BatchContext]: ...
     @overload
-    def subscribe(
+    def subscribe[R](
         self,
         *,
         group: str,
@@ -312,7 +306,7 @@ class TypedTopic(Generic[K, V]):
         **options: Unpack[Options],
     ) -> BatchDecoratorWithResults[V, BatchContext, R]: ...
     @keywords_only("@topic.subscribe(group=…)")
-    def subscribe(
+    def subscribe[H: Callable[..., Any]](
         self,
         *,
         group: str,

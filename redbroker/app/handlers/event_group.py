@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from types import NoneType
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.values.value_types import differs, format_type
@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from redbroker.app.calls.context import Context
     from redbroker.app.calls.handler_types import Decorator
     from redbroker.app.values.event_types import EventTypes
-
-E = TypeVar("E")
 
 
 class EventGroup:
@@ -29,7 +27,7 @@ class EventGroup:
         self._handlers: dict[Any, Callable[..., Any]] = {}
 
     @overload
-    def on(self, kind: type[E], /) -> Decorator[E, Context]: ...
+    def on[E](self, kind: type[E], /) -> Decorator[E, Context]: ...
     @overload
     def on(self, kind: None, /) -> Decorator[None, Context]: ...
     def on(self, kind: Any, /) -> Any:

@@ -7,7 +7,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.rules.done_journal import parse_pointer
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.client.app.runner")
 
-T = TypeVar("T")
 
 RETRY_S = 0.2
 NOTHING_DONE = DoneRecords(end=0, leader_epoch=-1, open_ranges=(), open_names={}, open_types={})
@@ -115,7 +114,7 @@ class InheritedNote:
             self._checked_epoch = epoch
 
 
-async def _repeat_while_away(call: Callable[[], Awaitable[T]]) -> T:
+async def _repeat_while_away[T](call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()

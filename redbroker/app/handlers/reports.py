@@ -9,7 +9,7 @@ from redbroker.engine.interface import require_redis
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from redbroker.admin.reports.catalog import Report, Result
+    from redbroker.admin.reports.catalog import Report
     from redbroker.client.remote.engine import RemoteEngine
     from redbroker.engine import Engine
     from redbroker.engine.interface import ClientEngine
@@ -25,7 +25,7 @@ async def load_names(
     return await load_report(engine, report, build, request) or []
 
 
-async def load_report(
+async def load_report[Result](
     engine: ClientEngine,
     report: Report[Result],
     build: Callable[[Engine, ReportRequest], Awaitable[Result]],

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from types import TracebackType
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -27,8 +27,6 @@ from redbroker.client import blocking_client
 from redbroker.client.forks import after_fork, check_fork
 from redbroker.client.loop_call import LoopCall
 from redbroker.engine.startup import is_outage, is_temporary
-
-T = TypeVar("T")
 
 PATIENCE_S = 2.0
 """How long a call repeats an attempt to connect that has failed, unless `max_block_ms` is set: a web request waits."""
@@ -259,7 +257,7 @@ class AppLoop:
 
     # --- called by other threads ---------------------------------------------------------------------------------
 
-    def run(
+    def run[T](
         self,
         work: Callable[[], Coroutine[Any, Any, T]],
         *,
@@ -289,7 +287,7 @@ class AppLoop:
                 if not only_reads:
                     raise
 
-    def _run_once(
+    def _run_once[T](
         self,
         work: Callable[[], Coroutine[Any, Any, T]],
         only_reads: bool,
@@ -315,7 +313,7 @@ class AppLoop:
             raise
         return call.take_result()
 
-    async def run_async(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def run_async[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a call in the event loop of the app, and return its result. Any event loop can await this.
 
         It does not start the app. Raises RuntimeError if the app is starting or stopping in another event loop, or if
@@ -347,7 +345,7 @@ class AppLoop:
         except CancelledError:
             raise asyncio.CancelledError from None
 
-    def _submit(
+    def _submit[T](
         self,
         loop: asyncio.AbstractEventLoop,
         work: Callable[[], Coroutine[Any, Any, T]],

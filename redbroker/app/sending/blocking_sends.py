@@ -6,9 +6,7 @@ If the app runs in this process, its event loop sends the records. Otherwise the
 
 from collections.abc import Callable, Coroutine
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.topics.declared import TopicOf
 from redbroker.base.durations import Duration
@@ -16,10 +14,6 @@ from redbroker.client.types import Sent
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
-
-
-K = TypeVar("K", default=bytes)
-V = TypeVar("V", default=bytes)
 
 
 class AsyncSender(Protocol):
@@ -36,7 +30,7 @@ class BlockingApp:
         self._calls = calls
         self._sender = sender
 
-    def send(
+    def send[K = bytes, V = bytes](
         self,
         topic: str | TopicOf[K, V],
         value: V | None,
@@ -60,7 +54,7 @@ class BlockingApp:
         return self._calls.run(lambda: self._sender.send(topic, value, key=key, headers=headers, delay=delay, at=at))
 
 
-class BlockingTopic(Generic[K, V]):
+class BlockingTopic[K = bytes, V = bytes]:
     """Sends to one topic, without async: `topic.blocking`. Any thread can use it."""
 
     def __init__(self, calls: AppLoop, topic: AsyncSender) -> None:

@@ -15,10 +15,9 @@ import os
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol
 
 from redbroker.base.background import get_running_loop_or_none
-from redbroker.base.python_internals import mark_as_async
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
@@ -27,10 +26,6 @@ if TYPE_CHECKING:
     from redbroker.base.durations import StartTime
     from redbroker.client.types import Sent
 
-
-P = ParamSpec("P")
-S = TypeVar("S", bound="Sends")
-T = TypeVar("T")
 
 STEPS_TO_BEGIN = 3
 """Iterations of the event loop until a task that the handler has started, also by `wait_for`, begins to send."""
@@ -128,7 +123,7 @@ class HandlerCall:
         """Return whether `finish` has a send to run, or to wait for."""
         return bool(self._unawaited_sends or self._running_count)
 
-    def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine that sends. If the handler does not await it, `finish` does."""
         if self.on_send is not None:
             self.on_send()
@@ -139,7 +134,7 @@ class HandlerCall:
         self._unawaited_sends[key] = coroutine
         return coroutine
 
-    async def _run_send(self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _run_send[T](self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a send in the event loop of the app. Until the handler has returned, count it for `finish`."""
         self._unawaited_sends.pop(key, None)
         # In another event loop, such as that of `asyncio.run` in a thread: call this method again in the app's.
@@ -251,7 +246,7 @@ def get_app_loop(owner: Sends) -> AppLoop | None:
     return owner._calls
 
 
-def runs_in_app_loop(
+def runs_in_app_loop[S: Sends, **P, T](
     method: Callable[Concatenate[S, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
     """Decorate an async method that sends, so that it runs in the app's event loop, whichever loop awaits it.
@@ -271,7 +266,7 @@ def runs_in_app_loop(
             return method(self, *args, **kwargs)
         return calls.run_async(functools.partial(method, self, *args, **kwargs))
 
-    return mark_as_async(send)
+    return inspect.markcoroutinefunction(send)
 
 
 def _after_fork() -> None:

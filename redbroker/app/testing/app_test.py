@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app import wiring
 from redbroker.app.hosting.instance import Instance
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-K = TypeVar("K")
-V = TypeVar("V")
 SETTLE_S = 10.0
 STEP_S = 1.0
 """Real time that `advance` waits for handlers before it moves the clock to the next retry or time limit."""
@@ -210,7 +208,7 @@ class AppTest:
             details = "".join(lines)[:PRINTED_CHARS_MAX]
             sys.stderr.write(f"{heading}\n{details}\n")
 
-    async def send(
+    async def send[K, V](
         self,
         topic: str | TopicOf[K, V],
         value: V | None,

@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iter
 from concurrent.futures import Future
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from anyio.from_thread import start_blocking_portal
 
@@ -38,11 +38,6 @@ if TYPE_CHECKING:
     from redbroker.base.durations import Duration
     from redbroker.client.clock import ManualClock
     from redbroker.client.types import ConsumerRecord, Sent
-
-
-K = TypeVar("K")
-V = TypeVar("V")
-T = TypeVar("T")
 
 
 class AsyncTest(Protocol):
@@ -104,7 +99,7 @@ class BlockingAppTest:
         with self._stack:
             self._run_in_app_loop(functools.partial(self._test.__aexit__, None, None, None), runs_functions=True)
 
-    def send(
+    def send[K, V](
         self,
         topic: str | TopicOf[K, V],
         value: V | None,
@@ -177,7 +172,7 @@ class BlockingAppTest:
         """Return the arguments of a function's jobs in its own queue, or in `queue`, whether they have run or not."""
         return self._run_in_app_loop(lambda: self._test.jobs(function, queue=queue))
 
-    def _run_with_jobs(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _run_with_jobs[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a call of the async test, and return its result. Jobs can run only during such a call.
 
         The runners are resumed before the call, and paused again after it.
@@ -232,7 +227,7 @@ class BlockingAppTest:
         finally:
             self._is_thread_lent = was_lent
 
-    def _run_in_app_loop(self, work: Callable[[], Coroutine[Any, Any, T]], *, runs_functions: bool = False) -> T:
+    def _run_in_app_loop[T](self, work: Callable[[], Coroutine[Any, Any, T]], *, runs_functions: bool = False) -> T:
         """Run a call in the app's event loop, block until it ends, and return its result.
 
         With `runs_functions`, this thread meanwhile runs the app's synchronous handlers and jobs.

@@ -1,23 +1,20 @@
 """What runners and senders know of the topics that an app declares, and of those who read them."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from redbroker.client.types import ConsumerRecord
 from redbroker.settings.kafka_configs.values import ConfigValue
 
-K_contra = TypeVar("K_contra", contravariant=True)
-V_contra = TypeVar("V_contra", contravariant=True)
-
 
 @runtime_checkable
-class TopicOf(Protocol[K_contra, V_contra]):
+class TopicOf[K, V](Protocol):
     """A `TypedTopic` that accepts such keys and values."""
 
     name: str
     app: Any
 
-    def encode(self, key: K_contra | None, value: V_contra | None) -> tuple[bytes | None, bytes | None]: ...
+    def encode(self, key: K | None, value: V | None) -> tuple[bytes | None, bytes | None]: ...
 
 
 def get_topic_name(topic: str | TopicOf[Any, Any], *apps: object) -> str:

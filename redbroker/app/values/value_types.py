@@ -15,10 +15,10 @@ import inspect
 import re
 from collections.abc import Callable, Collection
 from types import GenericAlias, NoneType, UnionType
-from typing import Annotated, Any, NewType, Union, get_args, get_origin
+from typing import Annotated, Any, NewType, Union, get_args, get_origin, is_protocol
 
 from pydantic import BaseModel, TypeAdapter
-from typing_extensions import is_protocol, is_typeddict
+from typing_extensions import is_typeddict
 
 from redbroker.base.callables import is_decorated
 

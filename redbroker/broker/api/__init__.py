@@ -26,7 +26,7 @@ import importlib
 import pkgutil
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.earlier_paths import keep_import_paths
 from redbroker.base.errors import KafkaError
@@ -55,8 +55,6 @@ __all__ = [
 
 keep_import_paths(__path__)
 
-H = TypeVar("H", bound="Handler")
-E = TypeVar("E", bound="ErrorResponse")
 Handler = Callable[[Any, "RequestContext"], Awaitable[Any]]
 ErrorResponse = Callable[[Any, KafkaError, int], Any]
 
@@ -173,7 +171,7 @@ class Api:
         """The class of the response. `API.response.struct("topics.partitions")` returns a nested class."""
         return self.response.cls
 
-    def __call__(self, handler: H) -> H:
+    def __call__[H: Handler](self, handler: H) -> H:
         """Register this API with its handler, and return the handler. This is the decorator `@API`.
 
         The first line of the docstring of the handler's module becomes the description of the API in the docs.
@@ -187,7 +185,7 @@ class Api:
         APIS[self.key] = self
         return handler
 
-    def on_error(self, function: E) -> E:
+    def on_error[E: ErrorResponse](self, function: E) -> E:
         """Register the decorated function as the one that builds the response if a whole request fails.
 
         It is called with `(request, error, version)`, and replaces `build_default_error_response`. It may return None

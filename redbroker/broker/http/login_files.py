@@ -5,7 +5,6 @@ import logging
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import bcrypt
 
@@ -14,7 +13,6 @@ from redbroker.base.text_files import to_utf8
 from redbroker.settings.config import SettingsError
 from redbroker.settings.secret_files import format_path_unless_secret
 
-T = TypeVar("T")
 log = logging.getLogger("redbroker.broker.http_login")
 
 FILE_BYTES_MAX = 1 << 20
@@ -90,7 +88,7 @@ def _split_lines(content: bytes) -> list[tuple[int, bytes]]:
     return [(line_number, line) for line_number, line in enumerate(lines, 1) if line and not line.startswith(b"#")]
 
 
-class WatchedFile(Generic[T]):
+class WatchedFile[T]:
     """The parsed content of the file of a setting, which is read again when it changes.
 
     `parse` raises ValueError for wrong content. The constructor raises `SettingsError` if the file cannot be used.
@@ -131,6 +129,6 @@ class WatchedFile(Generic[T]):
         raise SettingsError(f"{setting} is wrong: {reason}")
 
 
-def watch_file(path: Path | None, setting: str, parse: Callable[[bytes], T]) -> WatchedFile[T] | None:
+def watch_file[T](path: Path | None, setting: str, parse: Callable[[bytes], T]) -> WatchedFile[T] | None:
     """Read the file of a setting, and return it as a `WatchedFile`. Return None if the setting is unset."""
     return None if path is None else WatchedFile(path, setting, parse)

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Awaitable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 
@@ -18,8 +18,6 @@ from redbroker.security.permissions import Permission
 REMOVE_TIMEOUT_S = 5.0
 NAME_CHARACTERS_MAX = 4_096
 """The longest member id, instance id and rack id. Redis stores them with the group."""
-
-T = TypeVar("T")
 
 
 async def find_rejected_groups(
@@ -74,7 +72,7 @@ def require_group_type(ctx: RequestContext, group_type: str) -> None:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, message)
 
 
-async def wait_for_group(wait: Awaitable[T], ctx: RequestContext, group_id: str, member_id: str) -> T:
+async def wait_for_group[T](wait: Awaitable[T], ctx: RequestContext, group_id: str, member_id: str) -> T:
     """Await `wait`, the result of a member's JoinGroup or SyncGroup, and return it.
 
     If the worker drains meanwhile, raise NOT_COORDINATOR. All clients then look for the new coordinator, and continue

@@ -2,15 +2,11 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from time import perf_counter
-from typing import TypeVar
 
 import anyio
 import anyio.lowlevel
 
 from redbroker.base.errors import KafkaError
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 PARALLEL_MAX = 16
 """The number of topics of one request that are changed at the same time."""
@@ -22,7 +18,7 @@ PARTITIONS_PER_CALL = 1_000
 """The number of partitions in one call to the log, so that no admin request fills the connection to Redis."""
 
 
-async def map_concurrently(
+async def map_concurrently[Item, Result](
     items: Sequence[Item],
     work: Callable[[Item], Awaitable[Result]],
     on_error: Callable[[Item, KafkaError], Result] | None = None,
@@ -54,7 +50,7 @@ async def map_concurrently(
     return [results[index] for index in range(len(items))]
 
 
-async def iterate_in_turns(items: Iterable[Item]) -> AsyncIterator[Item]:
+async def iterate_in_turns[Item](items: Iterable[Item]) -> AsyncIterator[Item]:
     """Yield the items, and let other tasks run whenever the loop over them has run for `TURN_S`.
 
     A request may contain 200,000 names. An ordinary loop over them would block the event loop.

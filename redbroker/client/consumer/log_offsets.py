@@ -1,7 +1,7 @@
 """Looks up offsets of partitions: where their logs begin and end, a time, or the end of a leader epoch."""
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -10,9 +10,6 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.log.log import Bounds
     from redbroker.engine.metadata.topic import Topic
-
-
-T = TypeVar("T")
 
 
 async def load_bounds(engine: ClientEngine, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, Bounds]:
@@ -66,7 +63,7 @@ async def _require_topic(engine: ClientEngine, partition: TopicPartition) -> Top
     return topic
 
 
-def _unwrap(result: T | KafkaError) -> T:
+def _unwrap[T](result: T | KafkaError) -> T:
     """Return the result, or raise it if it is an error."""
     if isinstance(result, KafkaError):
         raise result

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from redbroker.base.backoff import Backoff
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 RETRY_S = 0.05
 RETRY_MAX_S = 1.0
@@ -238,7 +237,7 @@ class TransactionalSession:
         self._owner = None
         self._transaction_lock.release()
 
-    async def _retry_until_timeout(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_until_timeout[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a request, and repeat it after retriable errors.
 
         Raises REQUEST_TIMED_OUT after `delivery_timeout_ms`.

@@ -9,12 +9,9 @@ Heartbeats, fetches and batches are repeated by their callers, which change them
 
 import enum
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
-
-T = TypeVar("T")
 
 FAILOVER_WAIT_S = 15.0
 """For so long, a request is repeated whose result a caller needs. Kafka replaces a dead broker after 9 s."""
@@ -52,6 +49,6 @@ def is_temporary(error: KafkaError) -> bool:
     return choose_remedy(error) is not Remedy.REPORT
 
 
-async def repeat(request: Callable[[], Awaitable[T]], within_s: float) -> T:
+async def repeat[T](request: Callable[[], Awaitable[T]], within_s: float) -> T:
     """Return the result of a request that may run twice. Repeat it after temporary errors, for up to `within_s`."""
     return await Backoff(0.05, 1.0).retry(request, is_temporary, within_s=within_s)

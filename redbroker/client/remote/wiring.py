@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from redbroker.base.late_module import IMPORT_LOCK, import_late
 from redbroker.client.remote.channel import load_api
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from redbroker.client.remote.topics import RemoteTopics
     from redbroker.features.jobs.remote.store import RemoteStore
 
-CreateStore: TypeAlias = Callable[[str, float], "RemoteStore"]
+type CreateStore = Callable[[str, float], RemoteStore]
 
 QUEUE_APIS = (
     "call_queues",

@@ -4,7 +4,7 @@ In a topic they are text, `u42@1700000000000/1700000060000`: key, start and end.
 partition depends only on the key, as in Kafka Streams: all windows of a key are in one partition.
 """
 
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from redbroker.client.values.serdes import Serde
 
@@ -17,12 +17,11 @@ __all__ = [
     "remove_type_name",
 ]
 
-K = TypeVar("K")
 TYPE_PREFIX = b"\xffis "
 """In stores and internal topics, a key that is not a string is encoded as `<TYPE_PREFIX><type name>:<data>`."""
 
 
-class WindowedKey(NamedTuple, Generic[K]):
+class WindowedKey[K](NamedTuple):
     """The key of a windowed result: the key of the records, and the start and end of their window, in ms since 1970.
 
     The end of a tumbling or hopping window is exclusive. The end of a sliding window or a session is inclusive: it can

@@ -20,7 +20,7 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
@@ -84,7 +84,6 @@ SWAPPED = 1
 OTHER_CHANGE_FIRST = 0
 TOO_LATE = -2
 
-T = TypeVar("T")
 Events = list[PendingEvent]
 
 
@@ -631,7 +630,7 @@ class Groups:
         self._topics.check_lost(ErrorCode.COORDINATOR_NOT_AVAILABLE)
         return self._await_storage(name, self._durability.write(self._storage, operation, keys, args))
 
-    async def _await_storage(self, name: str, call: Awaitable[T], *, is_script: bool = False) -> T:
+    async def _await_storage[T](self, name: str, call: Awaitable[T], *, is_script: bool = False) -> T:
         """Await a call to Redis for a group, and raise storage errors as COORDINATOR_NOT_AVAILABLE.
 
         While Redis is unavailable, members cannot reach their group. So after such an error, the wait is recorded as a

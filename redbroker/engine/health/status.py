@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
@@ -44,8 +44,6 @@ FIELDS = (
     "confirmed",
 )
 """The fields of a partition's state hash that `PartitionStatus` needs."""
-
-T = TypeVar("T")
 
 
 class PartitionStatus(NamedTuple):
@@ -241,7 +239,7 @@ def _parse_first_timestamp(header: bytes | None) -> int | None:
     return parsed.max_timestamp if parsed.log_append_time else parsed.first_timestamp
 
 
-async def _request_in_chunks(items: Sequence[T], request: Callable[[T], asyncio.Future[Any]]) -> list[Any]:
+async def _request_in_chunks[T](items: Sequence[T], request: Callable[[T], asyncio.Future[Any]]) -> list[Any]:
     """Send a request for each item, `AT_ONCE` at a time. Return the reply or the KafkaError of each."""
     replies: list[Any] = []
     for chunk in split_into_chunks(items, AT_ONCE):

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from operator import itemgetter
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 
-T = TypeVar("T")
 log = logging.getLogger("redbroker.engine.cluster.creators")
 
 COUNT_S = 10.0
@@ -61,7 +60,7 @@ class Creators:
         self._counted_s = -math.inf
         self._counting_lock = asyncio.Lock()
 
-    async def create(self, name: str, store: Callable[[int], Awaitable[T]]) -> T:
+    async def create[T](self, name: str, store: Callable[[int], Awaitable[T]]) -> T:
         """Add an entry to the list by calling `store` with the maximum number of entries. Return what `store` returns.
 
         If `store` raises POLICY_VIOLATION because the list is full, it is called again with a higher maximum, which
@@ -83,7 +82,7 @@ class Creators:
         """Remove the creator of a deleted entry, without waiting for Redis."""
         self._send_without_waiting("HDEL", name)
 
-    async def _create_in_reserve(self, creator: str, super_user: bool, store: Callable[[int], Awaitable[T]]) -> T:
+    async def _create_in_reserve[T](self, creator: str, super_user: bool, store: Callable[[int], Awaitable[T]]) -> T:
         """Call `store` with the limit for this creator, who may use the reserve of a full list."""
         await self._refresh_counts()
         user_count = self._counts[creator]

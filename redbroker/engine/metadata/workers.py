@@ -17,7 +17,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-T = TypeVar("T")
 
 log = logging.getLogger("redbroker.engine.cluster.workers")
 
@@ -606,6 +605,6 @@ def _unpack(stored: bytes) -> Worker:
     )
 
 
-def _items_of_type(values: Mapping[str, Any], value_type: type[T]) -> tuple[tuple[str, T], ...]:
+def _items_of_type[T](values: Mapping[str, Any], value_type: type[T]) -> tuple[tuple[str, T], ...]:
     """Return the sorted items whose value has this type. A later version may have added others."""
     return tuple(sorted((name, value) for name, value in values.items() if isinstance(value, value_type)))

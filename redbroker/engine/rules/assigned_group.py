@@ -6,7 +6,7 @@ member reaches it with its own heartbeats.
 
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.engine.rules.assignors import Assignor, Partitions, Subscriber
@@ -109,7 +109,7 @@ class AssignedGroup:
             deadlines_ms.append(self.target_ms + self.assignment_interval_ms)
         return min(deadlines_ms, default=None)
 
-    def postpone_deadlines(self: G, due_ms: int) -> G:
+    def postpone_deadlines[G: AssignedGroup](self: G, due_ms: int) -> G:
         """Return the group with each deadline of a member that is before `due_ms` moved to `due_ms`.
 
         If there is no such deadline, return the same object.
@@ -136,9 +136,6 @@ class AssignedGroup:
         }
 
 
-G = TypeVar("G", bound=AssignedGroup)
-
-
 def read_common_fields(value: Mapping[str, Any], field_names: Set[str]) -> dict[str, Any]:
     """Return the arguments for a group's class from its stored value, also one of an older or newer version.
 
@@ -162,12 +159,12 @@ def read_common_fields(value: Mapping[str, Any], field_names: Set[str]) -> dict[
 # --- parts of events ---------------------------------------------------------------------------------------------
 
 
-def with_member(group: G, member: Member) -> G:
+def with_member[G: AssignedGroup](group: G, member: Member) -> G:
     """Return the group with this member added, or replacing the one with its id."""
     return replace(group, members={**group.members, member.id: member})
 
 
-def remove_members(group: G, member_ids: Iterable[str]) -> G:
+def remove_members[G: AssignedGroup](group: G, member_ids: Iterable[str]) -> G:
     """Return the group without these members, in a new epoch; the same object if it has none of them.
 
     Topics and patterns that only these members subscribed to are removed, too.
@@ -189,14 +186,14 @@ def remove_members(group: G, member_ids: Iterable[str]) -> G:
     )
 
 
-def update_intervals(group: G, session_timeout_ms: int, assignment_interval_ms: int) -> G:
+def update_intervals[G: AssignedGroup](group: G, session_timeout_ms: int, assignment_interval_ms: int) -> G:
     """Return the group with this session timeout and assignment interval; the same object if it has them already."""
     if (group.session_timeout_ms, group.assignment_interval_ms) == (session_timeout_ms, assignment_interval_ms):
         return group
     return replace(group, session_timeout_ms=session_timeout_ms, assignment_interval_ms=assignment_interval_ms)
 
 
-def update_topics(group: G, context: GroupContext, *, bump_epoch: bool = False) -> G:
+def update_topics[G: AssignedGroup](group: G, context: GroupContext, *, bump_epoch: bool = False) -> G:
     """Return the group with the topics that its members subscribe to now.
 
     The group epoch increases if these topics, or the matches of a pattern, have changed, and always with `bump_epoch`.
@@ -222,7 +219,7 @@ def is_assignment_due(group: AssignedGroup, now_ms: int) -> bool:
     return group.needs_assignment and (is_first_target or now_ms >= due_ms)
 
 
-def compute_target(group: G, assignor: Assignor, now_ms: int) -> G:
+def compute_target[G: AssignedGroup](group: G, assignor: Assignor, now_ms: int) -> G:
     """Run the assignor, and return the group with the result as the target assignment of its epoch."""
     subscribers = {}
     for member in group.members.values():

@@ -1,7 +1,7 @@
 """What consumer groups (KIP-848) and streams groups (KIP-1071) do alike: they find members, and check deadlines."""
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from redbroker.base.errors import ErrorCode, KafkaError
 
@@ -27,10 +27,7 @@ class AnyMember(Protocol):
     def postpone_deadlines(self, due_ms: int) -> Self: ...
 
 
-M = TypeVar("M", bound=AnyMember)
-
-
-def find_static_member(members: Mapping[str, M], instance_id: str | None) -> M | None:
+def find_static_member[M: AnyMember](members: Mapping[str, M], instance_id: str | None) -> M | None:
     """Return the member with this group.instance.id, or None if there is none or `instance_id` is None."""
     if instance_id is None:
         return None
@@ -40,7 +37,7 @@ def find_static_member(members: Mapping[str, M], instance_id: str | None) -> M |
     return None
 
 
-def find_member(members: Mapping[str, M], member_id: str, instance_id: str | None) -> M:
+def find_member[M: AnyMember](members: Mapping[str, M], member_id: str, instance_id: str | None) -> M:
     """Return the member with this group.instance.id or, if `instance_id` is None, with this member id.
 
     Raises UNKNOWN_MEMBER_ID if there is none, and FENCED_INSTANCE_ID if the static member has another member id now.
@@ -57,7 +54,7 @@ def find_member(members: Mapping[str, M], member_id: str, instance_id: str | Non
     return static_member
 
 
-def has_deadline_before(members: Mapping[str, M], time_ms: int) -> bool:
+def has_deadline_before[M: AnyMember](members: Mapping[str, M], time_ms: int) -> bool:
     """Return whether any member has a deadline before this time."""
     for member in members.values():
         for deadline_ms in member.deadlines:
@@ -66,7 +63,7 @@ def has_deadline_before(members: Mapping[str, M], time_ms: int) -> bool:
     return False
 
 
-def check_deadlines(members: Mapping[str, M], now_ms: int) -> tuple[set[str], dict[str, M]]:
+def check_deadlines[M: AnyMember](members: Mapping[str, M], now_ms: int) -> tuple[set[str], dict[str, M]]:
     """Check the members' deadlines, and return `(missed_ids, postponed_members)`.
 
     `missed_ids` are the ids of the members that have missed a deadline. But if a deadline is overdue by more than

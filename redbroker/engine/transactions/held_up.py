@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 WAIT_S = 5.0
 """Consumers that wait for longer are looked after."""
@@ -95,7 +94,7 @@ class HeldUp:
         del self._next_check_s[partition]
         self._oldest_open.pop(partition, None)
 
-    def _take_overdue(self, waiting_since_s: dict[T, float], waiters: Iterable[T]) -> list[T]:
+    def _take_overdue[T](self, waiting_since_s: dict[T, float], waiters: Iterable[T]) -> list[T]:
         """Add new waiters to `waiting_since_s`. Remove and return those that have been there for `WAIT_S`.
 
         If a returned waiter is still blocked, a later call adds it again, and its time starts over.

@@ -9,13 +9,11 @@ import warnings
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, format_install_advice, value_or_raise
 from redbroker.base.types import TopicPartition, format_record_position, split_into_chunks
 from redbroker.wire.record_set import Record
-
-T = TypeVar("T")
 
 TIMEOUT_S = 10.0
 MESSAGES_MAX = 5_000
@@ -263,7 +261,7 @@ class Source:
 
     # --- private -----------------------------------------------------------------------------------------------------
 
-    def _run_in_consumer_thread(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
+    def _run_in_consumer_thread[T](self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
         """Start a blocking call of the consumer in its thread. Awaiting it raises its errors as `KafkaError`."""
         future = asyncio.get_running_loop().run_in_executor(self._consumer_thread, function, *args)
         return self._translate_errors(future)
@@ -279,7 +277,7 @@ class Source:
         except KafkaError as error:
             return error
 
-    async def _translate_errors(self, call: Awaitable[T]) -> T:
+    async def _translate_errors[T](self, call: Awaitable[T]) -> T:
         """Await a call of librdkafka, and raise its errors as `KafkaError`.
 
         An error of a broker keeps its code. librdkafka's own errors mean that Kafka has no leader or cannot be reached.

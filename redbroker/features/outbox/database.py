@@ -9,7 +9,7 @@ import functools
 import re
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from redbroker.app.calls.threads import Threads
 from redbroker.features.outbox.dialects import Rows as Rows
@@ -27,7 +27,6 @@ from redbroker.features.outbox.user_transactions import (
     unwrap_session,
 )
 
-T = TypeVar("T")
 STATEMENT_S = 30.0
 CLOSE_S = 1.0
 HANGING_MAX = 8
@@ -125,7 +124,7 @@ class Statements:
 
         return await self.call(run_statement)
 
-    async def call(self, function: Callable[[Any], T]) -> T:
+    async def call[T](self, function: Callable[[Any], T]) -> T:
         """Call a function with a synchronous connection, which is discarded if it raises. Return its result."""
         async with self._lock, asyncio.timeout(STATEMENT_S):
             return await self._call(function)
@@ -138,7 +137,7 @@ class Statements:
                     await self._threads.run(self._close_django)
         self._threads.close()
 
-    async def _call(self, function: Callable[[Any], T]) -> T:
+    async def _call[T](self, function: Callable[[Any], T]) -> T:
         result: T
         if hasattr(self._database.source, "sync_engine"):  # an async engine of SQLAlchemy
             async with self._database.source.connect() as db:
@@ -149,7 +148,7 @@ class Statements:
             result = await self._threads.run(self._call_in_thread, function)
         return result
 
-    def _call_in_thread(self, function: Callable[[Any], T]) -> T:
+    def _call_in_thread[T](self, function: Callable[[Any], T]) -> T:
         source = self._database.source
         if not self._database.is_django:
             with source.connect() as db:

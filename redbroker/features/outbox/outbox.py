@@ -3,7 +3,7 @@
 from collections.abc import Coroutine
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
 
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.base.durations import Duration, to_ms
@@ -27,9 +27,6 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.features.jobs.app.blocking_queue import SendOptions
 
-K = TypeVar("K")
-V = TypeVar("V")
-P = ParamSpec("P")
 Later = Coroutine[Any, Any, str]
 INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) SELECT ?, ?, ?, ?, ?, ?, NOW_MS"
 
@@ -75,7 +72,7 @@ class Outbox:
         declared.unsent_jobs = UnsentJobs(declared.sender, self._database, self._usage)
 
     @overload
-    def add(
+    def add[K, V](
         self,
         db: AsyncTransaction,
         to: TypedTopic[K, V],
@@ -88,11 +85,13 @@ class Outbox:
         at: datetime | None = None,
     ) -> Later: ...
     @overload
-    def add(self, db: AsyncTransaction, to: Queue[V], value: V, /, **options: Unpack[SendOptions]) -> Later: ...
+    def add[V](self, db: AsyncTransaction, to: Queue[V], value: V, /, **options: Unpack[SendOptions]) -> Later: ...
     @overload
-    def add(self, db: AsyncTransaction, to: FunctionSender[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Later: ...
+    def add[**P](
+        self, db: AsyncTransaction, to: FunctionSender[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Later: ...
     @overload
-    def add(
+    def add[K, V](
         self,
         db: Any,
         to: TypedTopic[K, V],
@@ -105,9 +104,9 @@ class Outbox:
         at: datetime | None = None,
     ) -> str: ...
     @overload
-    def add(self, db: Any, to: Queue[V], value: V, /, **options: Unpack[SendOptions]) -> str: ...
+    def add[V](self, db: Any, to: Queue[V], value: V, /, **options: Unpack[SendOptions]) -> str: ...
     @overload
-    def add(self, db: Any, to: FunctionSender[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+    def add[**P](self, db: Any, to: FunctionSender[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     @overload
     def add(self, db: Any, to: DjangoTask, /, *args: Any, **kwargs: Any) -> str: ...
     def add(self, db: Any, to: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -8,19 +8,18 @@ so there the statement commits itself.
 
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from redbroker.client.config import warn_once
 from redbroker.features.outbox.dialects import Rows, commit_in_driver, execute, execute_in_driver, is_of_django
 from redbroker.features.outbox.table_schema import TableSchema
 
-T = TypeVar("T")
 IDLE_MS = 5_000
 ISOLATION = "ISOLATION LEVEL READ COMMITTED"
 """At a stricter level, our statements would fail by conflicts, and make the application's transactions fail."""
 
 
-def call_or_discard(db: Any, function: Callable[[Any], T]) -> T:
+def call_or_discard[T](db: Any, function: Callable[[Any], T]) -> T:
     """Return `function(db)`. If that raises, discard the connection, unless it has the transaction of a test."""
     try:
         return function(db)

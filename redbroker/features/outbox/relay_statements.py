@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from redbroker.client.config import warn_once
 from redbroker.features.outbox.database import CLOSE_S, Database, Statements
@@ -21,7 +21,6 @@ from redbroker.features.outbox.sqlalchemy_internals import describe_sqlalchemy, 
 
 log = logging.getLogger("redbroker.app.outbox.relay")
 
-T = TypeVar("T")
 CHECK_S = 5.0
 """How often the relay asks whether a connection is spare, while the pool is full."""
 LONG_WAIT_S = 5.0
@@ -59,7 +58,7 @@ class RelayStatements(Statements):
                         await self._threads.run(self._priority.end_turns)
         await super().close()
 
-    async def _call(self, function: Callable[[Any], T]) -> T:
+    async def _call[T](self, function: Callable[[Any], T]) -> T:
         source = self._database.source
         if self._database.is_django:
             if _get_django_pool_limit(source) != 1:
@@ -85,7 +84,7 @@ class RelayStatements(Statements):
         self._is_check_due = False
         self._checked_s = time.monotonic()
 
-    async def _call_with_claim(self, function: Callable[[Any], T]) -> T:
+    async def _call_with_claim[T](self, function: Callable[[Any], T]) -> T:
         claim = Claim(may_open=self._has_spare)
         began_s = time.monotonic()
         has_connected = False

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from redbroker.client.config import warn_once
 from redbroker.features.outbox.dialects import (
@@ -23,8 +23,6 @@ from redbroker.features.outbox.dialects import (
     get_dialect,
     is_of_django,
 )
-
-T = TypeVar("T")
 
 LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = 'redbroker_outbox'"""
@@ -87,7 +85,7 @@ class TableSchema:
         """Run an INSERT in the open transaction of a connection, and return whether it has stored a row."""
         return self.run_with(execute_insert, db, sql, arguments)
 
-    def run_with(self, run: Callable[[Any, str, Any], T], db: Any, sql: str, arguments: Sequence[Any]) -> T:
+    def run_with[T](self, run: Callable[[Any, str, Any], T], db: Any, sql: str, arguments: Sequence[Any]) -> T:
         """Add the schema to a statement, and pass it to a function with the parameters of `dialects.execute`."""
         tables = "inbox" if sql.endswith(ON_SHARED_INBOX) else self._tables
         if not names_table(sql, tables):

@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from redbroker.base.background import await_shielded
 from redbroker.features.quorum.rules.state import QuorumState
@@ -29,7 +29,6 @@ from redbroker.features.quorum.voter_file import Member, VoterFile
 from redbroker.features.quorum.voter_port import CommandError
 
 log = logging.getLogger("redbroker.engine.quorum.voter_server")
-T = TypeVar("T")
 
 STEP_MAX = 10_000_000
 """A term or version may be so much higher than the last one. Otherwise one wrong command could use up all numbers."""
@@ -130,7 +129,7 @@ class VoterServer:
 
     # --- changes: one at a time, and on disk before the reply ------------------------------------------------------
 
-    async def _run_exclusively(self, change: Coroutine[Any, Any, T]) -> T:
+    async def _run_exclusively[T](self, change: Coroutine[Any, Any, T]) -> T:
         """Run a change while no other one runs, and return its result. Raises BUSY if it cannot begin within `BUSY_S`.
 
         It runs to its end even if the client disconnects, because a thread may be writing the file.

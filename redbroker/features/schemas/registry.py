@@ -11,13 +11,12 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from redbroker.features.schemas.libraries import import_library
 from redbroker.settings.config import Settings, SettingsError
 
-T = TypeVar("T")
 LOGIN = re.compile(r"\A([^/]*://)(.*)@")
 NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)
 CONTEXT = re.compile(r"(:\.[^:]*:)?")
@@ -118,7 +117,7 @@ class Registry:
         self.name = ",".join(config["url"] for config in self._configs)
         self._thread_slots = threading.Semaphore(THREADS_MAX)
 
-    async def run_in_thread(self, work: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, work: Callable[[], T]) -> T:
         """Run a function that sends blocking requests in a new thread, and return its result.
 
         Raises `UnavailableError` if too many threads are running, or if the function takes too long. After such a
@@ -148,7 +147,7 @@ class Registry:
         except TimeoutError:
             raise self.make_unavailable_error("its response does not end") from None
 
-    def send_request(self, request: Callable[[Any], T]) -> T:
+    def send_request[T](self, request: Callable[[Any], T]) -> T:
         """Call `request(client)` for each server of the registry until one succeeds, and return its result. It blocks.
 
         The server that succeeds is tried first next time. If none does, this raises `UnavailableError` if any server

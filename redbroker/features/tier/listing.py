@@ -6,7 +6,7 @@ offsets then have other records, and other objects.
 
 from bisect import bisect_left, bisect_right
 from operator import attrgetter
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.features.tier.lru_cache import LruCache
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 PAGE = 64
-Restore: TypeAlias = "Callable[[Partition], Awaitable[bool]]"
+type Restore = Callable[[Partition], Awaitable[bool]]
 """Restores the log of a partition, or the names of its objects, if Redis has lost them."""
 CACHED_MAX = 50_000
 """How many names of objects a process keeps: about 20 MB."""

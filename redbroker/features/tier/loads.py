@@ -5,7 +5,7 @@ An outcome stays for a moment, so that all readers that waited for it get it.
 
 import asyncio
 from collections.abc import Coroutine, Hashable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.base.errors import KafkaError
@@ -13,11 +13,8 @@ from redbroker.base.errors import KafkaError
 RESULT_KEPT_S = 0.2
 ERROR_KEPT_S = 1.0
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
-
-class Loads(Generic[K, V]):
+class Loads[K: Hashable, V]:
     """Tasks that load something, by key, so that readers that need the same thing share one task.
 
     A task stays for a moment after its end, so that all readers that have waited for it can get its outcome.

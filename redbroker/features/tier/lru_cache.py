@@ -2,13 +2,9 @@
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
 
-class LruCache(Generic[K, V]):
+class LruCache[K: Hashable, V]:
     """A cache that drops the least recently used entries.
 
     All entries together weigh at most `weight_max`, or there is only one.

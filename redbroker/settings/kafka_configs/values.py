@@ -9,7 +9,6 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import TypeVar
 
 from redbroker.base.durations import Span, convert_to_unit
 from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name
@@ -26,8 +25,6 @@ from redbroker.settings.kafka_configs.types import (
     Synonym,
     accept_any,
 )
-
-T = TypeVar("T")
 
 UNKNOWN_VALUE_MAX = 32_767
 """Maximum length of the value of an unknown broker config."""
@@ -51,7 +48,7 @@ ConfigValue = str | int | float | timedelta | Sequence[str]
 # --- parse ----------------------------------------------------------------------------------------------------
 
 
-def without_units(configs: Mapping[str, T]) -> dict[str, T | str]:
+def without_units[T](configs: Mapping[str, T]) -> dict[str, T | str]:
     """Return a copy of the configs in which `7d`, a timedelta and `512MiB` are numbers of milliseconds and bytes.
 
     Commands, the console and the SDK accept units. Kafka's protocol has none. Wrong values stay as they are.

@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 from pydantic import Field, create_model
-from typing_extensions import TypeAliasType
 
 from redbroker import Avro, Context, JsonSchema, Protobuf, RedBroker, Retry
 from tests.support.repetitions import in_long
@@ -123,7 +122,7 @@ def compare_with_model(form: str, events: list[tuple[str, Any]], taken: set[str]
     asyncio.run(run())
 
 
-Event = TypeAliasType("Event", Paid | Refunded)
+type Event = Paid | Refunded
 
 
 @pytest.mark.parametrize("kind", [Event, Refunded, Annotated[Paid | Refunded, Field(discriminator="type")]])

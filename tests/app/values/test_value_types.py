@@ -4,7 +4,7 @@ import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Generic, Literal, NewType, Protocol, TypeVar
+from typing import Annotated, Any, Literal, NewType, Protocol, TypeVar
 
 import msgspec
 import pytest
@@ -13,8 +13,6 @@ from typing_extensions import TypedDict
 
 from redbroker.app.app import RedBroker
 from tests.support.apps import host_of
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -53,7 +51,7 @@ class Open(BaseModel):
     model_config = ConfigDict(extra="allow")
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 
@@ -119,7 +117,7 @@ CASES = {
         (Order, Any),
         (Order, object),
         (Order, HasId),
-        (Order, T),
+        (Order, TypeVar("T")),
         (Order, "OnlyForTypeCheckers"),
         (Order, Annotated[Order, "a note"]),
         (Any, Order),

@@ -5,7 +5,7 @@ import contextlib
 import re
 import time
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin import wiring
 from redbroker.admin.reports.problems.open_slots import OpenSlot, load_open_slots
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-T = TypeVar("T")
 
 WAIT_S = 1.0
 """A master that needs longer does not reply."""
@@ -177,7 +176,7 @@ async def load_voters(
     return await wiring.voter_problems.load_health(settings, storage.quorum)
 
 
-async def try_within(timeout_s: float, loading: Awaitable[T]) -> T | None:
+async def try_within[T](timeout_s: float, loading: Awaitable[T]) -> T | None:
     """Return the result, or None after a KafkaError or `timeout_s`."""
     with contextlib.suppress(KafkaError, TimeoutError):
         async with asyncio.timeout(timeout_s):

@@ -5,7 +5,7 @@ import contextlib
 import json
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from redbroker.app.commands import Argument, print_output
 from redbroker.base.errors import UsageError
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from redbroker.features.outbox.database import Statements
     from redbroker.features.outbox.outbox import Outbox
 
-T = TypeVar("T")
 
 FORMAT = Argument("--format", "text|json", "text or json.")
 YES = Argument("--yes", None, "Do not ask for confirmation.", bool, short="-y")
@@ -38,7 +37,7 @@ class Table:
             )
         self._database = outbox._database
 
-    def run(self, action: Callable[[Statements], Awaitable[T]]) -> T:
+    def run[T](self, action: Callable[[Statements], Awaitable[T]]) -> T:
         """Run statements in an event loop of their own, and close the connections. After an error, report it and exit.
 
         No loop runs and no connection is open between two calls, so a command can wait for a confirmation there.
@@ -50,7 +49,7 @@ class Table:
         except Exception as error:
             fail(f"cannot use the database of the outbox: {describe_error(error)}")
 
-    async def _run_and_close(self, action: Callable[[Statements], Awaitable[T]]) -> T:
+    async def _run_and_close[T](self, action: Callable[[Statements], Awaitable[T]]) -> T:
         from redbroker.features.outbox.database import Statements
 
         sql = Statements(self._database)

@@ -15,7 +15,7 @@ import urllib.request
 from collections.abc import Callable
 from concurrent.futures import Future
 from http.client import HTTPException
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.error import HTTPError, URLError
 
 import anyio
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.broker.sasl.jwks")
 
-T = TypeVar("T")
 
 BYTES_MAX = 1_048_576
 TIMEOUT_S = 5.0
@@ -148,7 +147,7 @@ def is_fault_of_server(error: Exception) -> bool:
     return isinstance(reason, OSError)
 
 
-async def run_in_daemon_thread(work: Callable[[], T]) -> T:
+async def run_in_daemon_thread[T](work: Callable[[], T]) -> T:
     """Run `work` in a new daemon thread, and return its result.
 
     Unlike a thread of `asyncio.to_thread`, a daemon thread does not delay the exit of a worker that is stopped.

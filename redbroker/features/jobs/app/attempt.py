@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import contextvars
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import QueueStore
 
 
-T = TypeVar("T")
 CanStop = Callable[[asyncio.Task[Any]], bool]
 
 WATCH_AFTER_S = 0.1
@@ -87,7 +86,7 @@ class Attempt:
         self._owns_state = bool(may_run) and may_run != "copy"
         return bool(may_run)
 
-    async def run(self, call: Awaitable[T], running_attempts: RunningAttempts, *, can_stop: CanStop) -> T:
+    async def run[T](self, call: Awaitable[T], running_attempts: RunningAttempts, *, can_stop: CanStop) -> T:
         """Await `call`, the call of the job's function, and return its result.
 
         While the call runs, this attempt is in `running_attempts`, so that its stored state is renewed together with

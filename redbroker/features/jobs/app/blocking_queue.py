@@ -4,7 +4,7 @@ Its calls run in the event loop of the app, see `AppLoop`.
 """
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypedDict, Unpack, overload
 
 from redbroker.features.jobs.app.sent_job import BlockingSentJob
 
@@ -14,11 +14,6 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.asking.caller import Caller, Request
     from redbroker.features.jobs.app.sent_job import SentJob
     from redbroker.features.jobs.rules.records import Priority, UniqueUntil
-
-
-V = TypeVar("V")
-R = TypeVar("R")
-V_contra = TypeVar("V_contra", contravariant=True)
 
 
 class SendOptions(TypedDict, total=False):
@@ -49,17 +44,17 @@ class RequestOptions(TypedDict, total=False):
     priority: Priority
 
 
-class AsyncQueue(Protocol[V_contra]):
+class AsyncQueue[V](Protocol):
     """The part of `Queue` that this module uses."""
 
     @property
     def _caller(self) -> Caller: ...
-    def _build_request(self, value: V_contra, *, reply: object = ..., **options: Unpack[RequestOptions]) -> Request: ...
-    async def send(self, value: V_contra, **options: Unpack[SendOptions]) -> SentJob: ...
+    def _build_request(self, value: V, *, reply: object = ..., **options: Unpack[RequestOptions]) -> Request: ...
+    async def send(self, value: V, **options: Unpack[SendOptions]) -> SentJob: ...
     async def cancel(self, unique: str) -> bool: ...
 
 
-class BlockingQueue(Generic[V]):
+class BlockingQueue[V]:
     """A queue for synchronous code, such as Django and Flask: `queue.blocking` returns it. Any thread can use it."""
 
     def __init__(self, queue: AsyncQueue[V], sender: Sender) -> None:
@@ -78,7 +73,7 @@ class BlockingQueue(Generic[V]):
         return BlockingSentJob(self._sender, sent)
 
     @overload
-    def request(self, value: V, *, reply: type[R], **options: Unpack[RequestOptions]) -> R: ...
+    def request[R](self, value: V, *, reply: type[R], **options: Unpack[RequestOptions]) -> R: ...
     @overload
     def request(self, value: V, *, reply: object = ..., **options: Unpack[RequestOptions]) -> Any: ...
     def request(self, value: V, *, reply: object = None, **options: Unpack[RequestOptions]) -> Any:

@@ -1,7 +1,7 @@
 """What an app needs to declare queues and to find jobs. Only `RedBroker.queue` and `RedBroker.job` import this."""
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.retries import Retry
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from redbroker.app.hosting.instance import Instance
 
 __all__ = ["OnFailure", "Queue", "SentJob", "declare_queue", "get_queues"]
-
-V = TypeVar("V")
 
 
 class DeclaredQueues:
@@ -60,7 +58,7 @@ def get_queues(declared: Declarations) -> dict[str, Queue[Any]]:
     return cast("dict[str, Queue[Any]]", declared.queues)
 
 
-def declare_queue(
+def declare_queue[V](
     declared: Declarations,
     name: str,
     *,

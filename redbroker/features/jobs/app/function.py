@@ -9,11 +9,11 @@ resize(7)                                       # a call in this process, withou
 """
 
 import functools
+import inspect
 from collections.abc import Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Protocol, Unpack
 
 from redbroker.base.late_module import LateModule
-from redbroker.base.python_internals import mark_as_async
 from redbroker.client.types import ConsumerRecord
 from redbroker.features.jobs.app.blocking_queue import AsyncQueue, BlockingQueue, RequestOptions, SendOptions
 from redbroker.features.jobs.app.job import Job
@@ -30,13 +30,10 @@ else:
 
 __all__ = ["BlockingFunction", "FunctionQueue", "FunctionSender", "JobFunction"]
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
 FOREIGN_SEND_METHODS = ("delay", "apply_async", "enqueue")
 """How Celery and RQ send a job."""
-OPTION_NAMES = frozenset(SendOptions.__annotations__)
-REQUEST_OPTION_NAMES = frozenset(RequestOptions.__annotations__)
+OPTION_NAMES = SendOptions.__optional_keys__
+REQUEST_OPTION_NAMES = RequestOptions.__optional_keys__
 
 
 class FunctionQueue(AsyncQueue[Any], Protocol):
@@ -49,7 +46,7 @@ class FunctionQueue(AsyncQueue[Any], Protocol):
     def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> NewSetJob: ...
 
 
-class FunctionSender(Generic[P, R]):
+class FunctionSender[**P, R]:
     """Sends jobs that call a function with the parameters P and the result R. `JobFunction.options` returns it."""
 
     def __init__(self, declared: JobFunction[P, R, Any], chosen_options: Mapping[str, Any]) -> None:
@@ -77,7 +74,7 @@ class FunctionSender(Generic[P, R]):
             raise TypeError(f"{min(unfit_names)} is no option of a request. Fix: use one of {valid_names}.")
         return {name: value for name, value in self._all_options.items() if name in REQUEST_OPTION_NAMES}
 
-    @mark_as_async
+    @inspect.markcoroutinefunction
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, SentJob[R]]:
         """Send a job that calls the function with these arguments, wait until it is stored, and return a `SentJob`.
 
@@ -155,7 +152,7 @@ class FunctionSender(Generic[P, R]):
         return self._blocking
 
 
-class BlockingFunction(Generic[P, R]):
+class BlockingFunction[**P, R]:
     """Sends the jobs of a function from synchronous code: `resize.blocking` returns it. Any thread can use it."""
 
     def __init__(self, function: FunctionSender[P, R]) -> None:
@@ -185,7 +182,7 @@ class BlockingFunction(Generic[P, R]):
         return reply
 
 
-class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
+class JobFunction[**P, R, T](FunctionSender[P, R]):
     """A function whose calls can be sent as jobs: `@queue.function` returns it.
 
         await resize.send(7, width=100)

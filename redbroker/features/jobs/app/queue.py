@@ -17,9 +17,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol, cast, overload
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, cast, overload
 
 from redbroker.app.sending.handler_call import CURRENT_CALL, runs_in_app_loop
 from redbroker.base.command_lines import format_command
@@ -88,9 +86,6 @@ else:
 
 log = logging.getLogger("redbroker.client.app.queues.queue")
 
-V = TypeVar("V", default=bytes)
-R = TypeVar("R")
-H = TypeVar("H", bound=Callable[..., Any])
 
 DEFAULT_TIMEOUT = "10s"
 """Of a request."""
@@ -101,7 +96,7 @@ SCHEDULE_RETRY_S = 1.0
 class WorkerMethod(Protocol):
     """`Queue.worker` for type checkers."""
 
-    def __get__(self, queue: Queue[V], owner: Any, /) -> WorkerDecorator[V, Job]: ...
+    def __get__[V = bytes](self, queue: Queue[V], owner: Any, /) -> WorkerDecorator[V, Job]: ...
 
 
 def checks_values(method: Callable[..., Any]) -> WorkerMethod:
@@ -112,7 +107,7 @@ def checks_values(method: Callable[..., Any]) -> WorkerMethod:
     return cast("WorkerMethod", method)
 
 
-class Queue(Generic[V]):
+class Queue[V = bytes]:
     """A job queue: it sends jobs whose values have the type V, and registers the functions that run them.
 
     `RedBroker.queue` creates it. This example uses all of its methods:
@@ -216,7 +211,7 @@ class Queue(Generic[V]):
         - In `app.test()`, the function runs in a thread, so that mocks and coverage work. Nothing is killed there.
         """
 
-        def register(function: H) -> H:
+        def register[H: Callable[..., Any]](function: H) -> H:
             if self._has_function_options:
                 raise ValueError(
                     f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
@@ -471,7 +466,7 @@ class Queue(Generic[V]):
         return SentJob(stored_id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited)
 
     @overload
-    async def request(
+    async def request[R](
         self,
         value: V,
         *,

@@ -5,12 +5,11 @@ import functools
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from redbroker.app.calls.threads import StandInExecutor
 from redbroker.base.python_internals import has_standard_executor
 
-T = TypeVar("T")
 WaitEvent = Literal["began", "answered", "gave_up", "polled"]
 OnResultWait = Callable[[WaitEvent, str, str], None]
 """It gets the event, and the queue and the id of the awaited job. Any event loop can call it."""
@@ -49,7 +48,7 @@ class WaitReportingExecutor(StandInExecutor):
     Like asyncio's executor, it does not pass the caller's context on, so nothing else changes for the call.
     """
 
-    def submit(self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Run a call in a thread."""
         on_wait = ON_EXECUTOR_WAIT.get()
         if on_wait is None:
@@ -57,7 +56,7 @@ class WaitReportingExecutor(StandInExecutor):
         return super().submit(_call_with_listener, on_wait, functools.partial(call, *args, **kwargs))
 
 
-def _call_with_listener(on_wait: OnResultWait, call: Callable[[], T]) -> T:
+def _call_with_listener[T](on_wait: OnResultWait, call: Callable[[], T]) -> T:
     token = ON_RESULT_WAIT.set(on_wait)
     try:
         return call()

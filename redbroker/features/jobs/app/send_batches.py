@@ -9,15 +9,12 @@ import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.features.jobs.storage.store import JOBS_PER_CALL_MAX
-
-J = TypeVar("J")
-R = TypeVar("R")
 
 BATCH_BYTES_MAX = 128 << 10
 """A larger job has a batch of its own."""
@@ -29,19 +26,19 @@ class TimeLimits(NamedTuple):
     timeout_s: float
     refusal_limit_s: float
 
-    def repeat(self, call: Callable[[], Awaitable[R]]) -> Awaitable[R]:
+    def repeat[R](self, call: Callable[[], Awaitable[R]]) -> Awaitable[R]:
         return call_with_retries(call, self.timeout_s, refusal_limit_s=self.refusal_limit_s)
 
 
 @dataclass(slots=True)
-class Batch(Generic[J, R]):
+class Batch[J, R]:
     """Jobs in the order of their sends, each with the future that its sender awaits."""
 
     sends: list[tuple[J, asyncio.Future[R]]] = field(default_factory=list)
     nbytes: int = 0
 
 
-class SendBatches(Generic[J, R]):
+class SendBatches[J, R]:
     """Collects jobs of the type J into batches, and gives each sender its result R.
 
     store_jobs           stores some jobs, and returns a result for each. It must be idempotent

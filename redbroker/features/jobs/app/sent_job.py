@@ -10,9 +10,7 @@ import logging
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import KafkaError
@@ -37,7 +35,6 @@ __all__ = ["BlockingSentJob", "JobStatus", "SentJob"]
 
 log = logging.getLogger("redbroker.client.app.queues.sent_job")
 
-R = TypeVar("R", default=Any)
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired"]
 WAIT_RUNS_NO_JOB = (
     "In `with app.test() as t`, waiting for a result does not run the job. Fix: call t.settle() first, ask with"
@@ -96,7 +93,7 @@ class LoadedJob(NamedTuple):
         return parse_first_id(self.state.value)
 
 
-class SentJob(Generic[R]):
+class SentJob[R = Any]:
     """A handle for a stored job, to wait for its result, read its status or cancel it.
 
     `send` and `app.job(id)` return it. Its methods need a job that was sent with `result=True`.
@@ -461,7 +458,7 @@ def decode_function_result(sender: Sender, queue_name: str, function: str, store
         raise
 
 
-class BlockingSentJob(Generic[R]):
+class BlockingSentJob[R = Any]:
     """A handle for a stored job with synchronous methods, to wait for its result, read its status or cancel it.
 
     `.blocking.send` and `SentJob.blocking` return it. Its methods need a job that was sent with `result=True`, and

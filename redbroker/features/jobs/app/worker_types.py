@@ -3,19 +3,19 @@
 `app/calls/handler_types.py` explains how.
 """
 
-from collections.abc import Callable
-from typing import Any, Generic, Never, overload
+from collections.abc import Callable, Mapping
+from typing import Any, Never, overload
 
-from redbroker.app.calls.handler_types import C, Decorator, H, M, Takes, V
+from redbroker.app.calls.handler_types import Decorator, Takes
 from redbroker.base.durations import Duration
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited
 
 
-class UnchangedWorker(Generic[V, C]):
+class UnchangedWorker[V, C]:
     """For type checkers: the half of `Queue.worker` that keeps the type of the function, and checks the options."""
 
     @overload
-    def __call__(self, function: H, /) -> H: ...
+    def __call__[H: Callable[..., Any]](self, function: H, /) -> H: ...
     @overload
     def __call__(
         self,
@@ -31,7 +31,7 @@ class UnchangedWorker(Generic[V, C]):
     def __call__(self, *function: Any, **arguments: Any) -> Any: ...
 
 
-class ForJobs(Generic[V, C]):
+class ForJobs[V, C]:
     """For type checkers: the half of `Queue.worker` that checks that the function takes a value V.
 
     It is used in a union with `UnchangedWorker`. It accepts any options, because that class checks them.
@@ -40,13 +40,13 @@ class ForJobs(Generic[V, C]):
     @overload
     def __call__(self, function: Takes[V, C], /) -> Never: ...
     @overload
-    def __call__(self: ForJobs[dict[Any, Any], C], function: Takes[M, C], /) -> Never: ...
+    def __call__[M: Mapping[str, Any]](self: ForJobs[dict[Any, Any], C], function: Takes[M, C], /) -> Never: ...
     @overload
     def __call__(self, /, **arguments: Any) -> Decorator[V, C]: ...
     def __call__(self, /, *function: Any, **arguments: Any) -> Any: ...
 
 
-class WorkerDecorator(Generic[V, C]):
+class WorkerDecorator[V, C]:
     """`Queue.worker`, which is a decorator with or without parentheses."""
 
     __call__: UnchangedWorker[V, C] | ForJobs[V, C]

@@ -5,7 +5,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.folded_log import RateLimitedLog
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.rules.records import JobDelivery
     from redbroker.features.jobs.storage.replies import WaitForReply
 
-P = ParamSpec("P")
-R = TypeVar("R")
 GROUP_RESOURCE = 32
 POLL_INTERVALS_S = (0.001, 0.005, 0.02, 0.1, 0.5, 1.0)
 SCHEDULES_POLL_S = 2.0
@@ -49,7 +47,7 @@ RESULTS_WITHOUT_WORKER = {"begin_unique": True, "begin": True, "note": False, "e
 that it gets, and stores nothing about it."""
 
 
-def forward_to_worker(method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
+def forward_to_worker[**P, R](method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
     """Return a method for `RemoteStore` that lets a worker run this method of `Calls`.
 
     If the brokers have only Kafka's APIs, no worker can run it. The new method then returns its value in

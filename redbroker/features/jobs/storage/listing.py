@@ -144,7 +144,7 @@ class Listing:
             self._partitions += [(topic, partition) for partition in range(topic.partitions)]
         self._last_decoded: DecodedRange | None = None
 
-    async def iter_after(self, cursor: str) -> AsyncGenerator[Entry, None]:
+    async def iter_after(self, cursor: str) -> AsyncGenerator[Entry]:
         """Yield the entries after a cursor: first the jobs in the log, then the delayed jobs that are not in it yet.
 
         A cursor is a record such as `mails:0:42`, or `<due ms>-<id>` for a delayed job, or empty for the beginning.

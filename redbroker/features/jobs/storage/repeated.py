@@ -4,17 +4,15 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import REFUSALS, ErrorCode, KafkaError, NotStoredError
 
-T = TypeVar("T")
 BACKOFF_S = 0.05
 BACKOFF_S_MAX = 1.0
 
 
-async def call_with_retries(
+async def call_with_retries[T](
     call: Callable[[], Awaitable[T]],
     timeout_s: float = math.inf,
     setting: str = "delivery_timeout_ms",
@@ -55,7 +53,7 @@ class _InDoubt(Exception):
     """An attempt has failed, and may have stored its change."""
 
 
-async def _call_unless_refused(call: Callable[[], Awaitable[T]], limit_s: float) -> T:
+async def _call_unless_refused[T](call: Callable[[], Awaitable[T]], limit_s: float) -> T:
     """Repeat a call while Redis refuses it. Raises `NotStoredError` after `limit_s`, and `_InDoubt`."""
     backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
     try:

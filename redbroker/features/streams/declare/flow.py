@@ -3,9 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.client.values.serdes import JSON, TEXT, Serde
 from redbroker.features.streams.plan.graph import Graph, find_node
@@ -20,10 +18,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.run.context import TaskContext
 
 
-K = TypeVar("K", covariant=True, default=Any)
-V = TypeVar("V", covariant=True, default=Any)
-New = TypeVar("New", default=Any)
-Result: TypeAlias = New | dict[str, Any] | list[Any] | None
+type Result[New] = New | dict[str, Any] | list[Any] | None
 """What a function of the application returns. JSON and None say nothing about the next values, so these are Any."""
 
 MakeOperator = Callable[["TaskContext"], Operator]
@@ -62,7 +57,7 @@ class DraftApp:
         return self.app.serdes(topic)
 
 
-class Flow(Generic[K, V]):
+class Flow[K = Any, V = Any]:
     """The base class of streams and tables: the records that come out of one node of the topology.
 
     node         the operation whose results these records are

@@ -11,12 +11,11 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.troubles import Line, Owner, TroubleKey
 from redbroker.features.streams.advice.key_forms import KeyFormCheck
-from redbroker.features.streams.declare.flow import K, V
 from redbroker.features.streams.run.functions import call_for_each_row
 from redbroker.features.streams.run.query import Query, Stores
 from redbroker.features.streams.state.stores.view import RowLookup
@@ -34,7 +33,7 @@ POLL_MAX_S = 0.05
 WARN_S = 10.0
 
 
-class GlobalTable(NamedTuple, Generic[K, V]):
+class GlobalTable[K = Any, V = Any](NamedTuple):
     """The latest value of each key of a topic, which streams can join by any key. `app.global_table` returns it.
 
     topic   the topic that it reads

@@ -13,7 +13,7 @@ from decimal import Decimal
 from functools import partial
 from itertools import chain, repeat
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, overload
 
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Span
@@ -21,7 +21,7 @@ from redbroker.client.values.serdes import CustomSerde, Serde
 from redbroker.client.values.windowed_key import WindowedKey, WindowedSerde
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.features.streams.advice.missed_changes import MissedChanges
-from redbroker.features.streams.declare.flow import Flow, K, New, Result, V, add_source
+from redbroker.features.streams.declare.flow import Flow, Result, add_source
 from redbroker.features.streams.declare.global_table import GlobalRows, GlobalTable
 from redbroker.features.streams.declare.summaries import (
     RANKING_KEY,
@@ -70,12 +70,10 @@ if TYPE_CHECKING:
 
 __all__ = ["Grouped", "Stream"]
 
-Row = TypeVar("Row")
-First = TypeVar("First")
-Other: TypeAlias = "Stream[Any, Row] | Table[Any, Row] | GlobalTable[Any, Row]"
+type Other[Row] = Stream[Any, Row] | Table[Any, Row] | GlobalTable[Any, Row]
 
 
-class JoinOptions(TypedDict, Generic[K, V], total=False):
+class JoinOptions[K = Any, V = Any](TypedDict, total=False):
     """Further arguments of `Stream.join`, which describes them."""
 
     within: Span | None
@@ -87,7 +85,7 @@ class JoinOptions(TypedDict, Generic[K, V], total=False):
     name: str | None
 
 
-class Stream(Flow[K, V]):
+class Stream[K = Any, V = Any](Flow[K, V]):
     """A sequence of records that are independent of each other. `app.stream` returns one.
 
     Each method adds an operation to the app's topology, which runs when the app starts. Functions get the value, or key
@@ -117,9 +115,9 @@ class Stream(Flow[K, V]):
         return self._transform("filter", select, predicate, name=name)
 
     @overload
-    def map(self, function: Callable[[V], Result[New]], *, name: str | None = None) -> Stream[K, New]: ...
+    def map[New = Any](self, function: Callable[[V], Result[New]], *, name: str | None = None) -> Stream[K, New]: ...
     @overload
-    def map(self, function: Callable[[K, V], Result[New]], *, name: str | None = None) -> Stream[K, New]: ...
+    def map[New = Any](self, function: Callable[[K, V], Result[New]], *, name: str | None = None) -> Stream[K, New]: ...
     def map(self, function: Callable[..., Any], *, name: str | None = None) -> Stream[K, Any]:
         """Return a stream with `function(value)` or `function(key, value)` as its values. The key stays.
 
@@ -133,11 +131,11 @@ class Stream(Flow[K, V]):
         return self._transform("map", map_batch, function, name=name, value=value)
 
     @overload
-    def flat_map(
+    def flat_map[New = Any](
         self, function: Callable[[V], Iterable[Result[New]]], *, name: str | None = None
     ) -> Stream[K, New]: ...
     @overload
-    def flat_map(
+    def flat_map[New = Any](
         self, function: Callable[[K, V], Iterable[Result[New]]], *, name: str | None = None
     ) -> Stream[K, New]: ...
     def flat_map(self, function: Callable[..., Iterable[Any]], *, name: str | None = None) -> Stream[K, Any]:
@@ -170,11 +168,11 @@ class Stream(Flow[K, V]):
         return self._transform("flat_map", expand, function, name=name, value=value)
 
     @overload
-    def map_async(
+    def map_async[New = Any](
         self, function: Callable[[V], Awaitable[Result[New]]], *, concurrency: int = 16, name: str | None = None
     ) -> Stream[K, New]: ...
     @overload
-    def map_async(
+    def map_async[New = Any](
         self, function: Callable[[K, V], Awaitable[Result[New]]], *, concurrency: int = 16, name: str | None = None
     ) -> Stream[K, New]: ...
     def map_async(
@@ -271,9 +269,13 @@ class Stream(Flow[K, V]):
         return Stream(self._app, node, self._key, value, rekeyed)
 
     @overload
-    def select_key(self, function: Callable[[V], New | None], *, name: str | None = None) -> Stream[New, V]: ...
+    def select_key[New = Any](
+        self, function: Callable[[V], New | None], *, name: str | None = None
+    ) -> Stream[New, V]: ...
     @overload
-    def select_key(self, function: Callable[[K, V], New | None], *, name: str | None = None) -> Stream[New, V]: ...
+    def select_key[New = Any](
+        self, function: Callable[[K, V], New | None], *, name: str | None = None
+    ) -> Stream[New, V]: ...
     def select_key(self, function: Callable[..., Any], *, name: str | None = None) -> Stream[Any, V]:
         """Return a stream with `function(value)` or `function(key, value)` as its keys. The value stays.
 
@@ -338,9 +340,13 @@ class Stream(Flow[K, V]):
         return self.group_by_key().process(function, on_timer=on_timer, store=store, idle=idle)
 
     @overload
-    def group_by(self, function: Callable[[V], New | None], *, name: str | None = None) -> Grouped[New, V]: ...
+    def group_by[New = Any](
+        self, function: Callable[[V], New | None], *, name: str | None = None
+    ) -> Grouped[New, V]: ...
     @overload
-    def group_by(self, function: Callable[[K, V], New | None], *, name: str | None = None) -> Grouped[New, V]: ...
+    def group_by[New = Any](
+        self, function: Callable[[K, V], New | None], *, name: str | None = None
+    ) -> Grouped[New, V]: ...
     def group_by(self, function: Callable[..., Any], *, name: str | None = None) -> Grouped[Any, V]:
         """Group the records by `function(value)` or `function(key, value)`, for aggregates, windows or `process`.
 
@@ -362,7 +368,7 @@ class Stream(Flow[K, V]):
         stream = self.repartition(name=name) if self._rekeyed else self
         return Grouped(stream._app, stream._node, stream._key, stream._value)
 
-    def top(
+    def top[New = Any](
         self: Stream[WindowedKey[New], V],
         n: int,
         function: Callable[[V], object] | None = None,
@@ -403,7 +409,7 @@ class Stream(Flow[K, V]):
         return Stream(app, add_source(app, topic, key, value, name=label, internal=True), key, value)
 
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Other[Row],
         joiner: Callable[[V, Row], Result[New]],
@@ -412,7 +418,7 @@ class Stream(Flow[K, V]):
         **options: Unpack[JoinOptions[K, V]],
     ) -> Stream[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Other[Row],
         joiner: Callable[[K, V, Row], Result[New]],
@@ -421,7 +427,7 @@ class Stream(Flow[K, V]):
         **options: Unpack[JoinOptions[K, V]],
     ) -> Stream[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Other[Row],
         joiner: Callable[[V, Row | None], Result[New]],
@@ -430,7 +436,7 @@ class Stream(Flow[K, V]):
         **options: Unpack[JoinOptions[K, V]],
     ) -> Stream[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Other[Row],
         joiner: Callable[[K, V, Row | None], Result[New]],
@@ -439,7 +445,7 @@ class Stream(Flow[K, V]):
         **options: Unpack[JoinOptions[K, V]],
     ) -> Stream[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Other[Row],
         joiner: Callable[[V | None, Row | None], Result[New]],
@@ -448,7 +454,7 @@ class Stream(Flow[K, V]):
         **options: Unpack[JoinOptions[K, V]],
     ) -> Stream[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Other[Row],
         joiner: Callable[[K, V | None, Row | None], Result[New]],
@@ -711,7 +717,7 @@ class Stream(Flow[K, V]):
         return Stream(self._app, node, key or self._key, value or self._value, rekeyed or self._rekeyed)
 
 
-class Grouped(Flow[K, V]):
+class Grouped[K = Any, V = Any](Flow[K, V]):
     """Records grouped by key, for aggregates, windows or `process`. `Stream.group_by` and `group_by_key` return it."""
 
     def windowed_by(
@@ -759,13 +765,15 @@ class Grouped(Flow[K, V]):
         return counts
 
     @overload
-    def sum(self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None) -> Table[K, New]: ...
+    def sum[New = Any](
+        self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
     @overload
-    def sum(
+    def sum[New = Any](
         self, function: Callable[[V], Summable[New] | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     @overload
-    def sum(
+    def sum[New = Any](
         self, function: Callable[[K, V], Summable[New] | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     def sum(
@@ -795,11 +803,11 @@ class Grouped(Flow[K, V]):
         self: Grouped[K, Decimal | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, Decimal]: ...
     @overload
-    def mean(
+    def mean[New = Any](
         self, function: Callable[[V], Divisible[New] | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     @overload
-    def mean(
+    def mean[New = Any](
         self, function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     def mean(
@@ -821,13 +829,15 @@ class Grouped(Flow[K, V]):
         return self._summarize(declare_mean(self, function), store, ttl)
 
     @overload
-    def min(self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None) -> Table[K, New]: ...
+    def min[New = Any](
+        self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
     @overload
-    def min(
+    def min[New = Any](
         self, function: Callable[[V], New | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     @overload
-    def min(
+    def min[New = Any](
         self, function: Callable[[K, V], New | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     def min(
@@ -848,13 +858,15 @@ class Grouped(Flow[K, V]):
         return self._summarize(declare_extreme(self, min, function), store, ttl)
 
     @overload
-    def max(self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None) -> Table[K, New]: ...
+    def max[New = Any](
+        self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
     @overload
-    def max(
+    def max[New = Any](
         self, function: Callable[[V], New | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     @overload
-    def max(
+    def max[New = Any](
         self, function: Callable[[K, V], New | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, New]: ...
     def max(
@@ -1004,7 +1016,7 @@ class Grouped(Flow[K, V]):
         return Stream(self._app, node, key, value)
 
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self,
         initial: Callable[[], First],
         update: Callable[[V, First | Any], Result[New]],
@@ -1013,7 +1025,7 @@ class Grouped(Flow[K, V]):
         ttl: Span | None = None,
     ) -> Table[K, New]: ...
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self,
         initial: Callable[[], First],
         update: Callable[[K, V, First | Any], Result[New]],

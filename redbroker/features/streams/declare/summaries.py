@@ -3,8 +3,6 @@
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from typing_extensions import TypeVar
-
 from redbroker.base.arguments import check_whole_number
 from redbroker.features.streams.declare.flow import Flow
 from redbroker.features.streams.plan.nodes import build_topology_error
@@ -19,20 +17,19 @@ from redbroker.features.streams.run.operators.summaries import (
     make_top,
 )
 
-Number = TypeVar("Number", covariant=True, default=Any)
 Function = Callable[..., Any]
 
 RANKING_KEY = "all"
 """The key under which `Stream.top` and `Table.top` list the keys that they rank."""
 
 
-class Summable(Protocol[Number]):
+class Summable[Number = Any](Protocol):
     """A number whose sum is a `Number`. For a bool, that is an int."""
 
     def __add__(self, other: int, /) -> Number: ...
 
 
-class Divisible(Protocol[Number]):
+class Divisible[Number = Any](Protocol):
     """A number whose mean is a `Number`. For an int, that is a float."""
 
     def __truediv__(self, other: int, /) -> Number: ...

@@ -6,13 +6,13 @@ users.filter(lambda user: user["active"]).to("active-users")
 
 from collections.abc import Callable, Mapping
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast, overload
 
 from redbroker.base.durations import Span
 from redbroker.client.values.serdes import BYTES, Serde
 from redbroker.client.values.windowed_key import WindowedKey
 from redbroker.features.streams.declare.copied_rows import ReferringRows, make_copied_table, make_copy_operator
-from redbroker.features.streams.declare.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
+from redbroker.features.streams.declare.flow import App, Flow, MakeOperator, Result, add_source
 from redbroker.features.streams.declare.summaries import (
     Divisible,
     Summable,
@@ -62,11 +62,8 @@ if TYPE_CHECKING:
 
 __all__ = ["GroupedTable", "Table"]
 
-Row = TypeVar("Row")
-First = TypeVar("First")
 
-
-class Table(Flow[K, V]):
+class Table[K = Any, V = Any](Flow[K, V]):
     """The latest value of each key. `app.table`, `Stream.to_table` and aggregates return one.
 
     Each method adds an operation to the app's topology. Functions get the value, or key and value if they have two
@@ -111,9 +108,9 @@ class Table(Flow[K, V]):
         )
 
     @overload
-    def map(self, function: Callable[[V], Result[New]], *, name: str | None = None) -> Table[K, New]: ...
+    def map[New = Any](self, function: Callable[[V], Result[New]], *, name: str | None = None) -> Table[K, New]: ...
     @overload
-    def map(self, function: Callable[[K, V], Result[New]], *, name: str | None = None) -> Table[K, New]: ...
+    def map[New = Any](self, function: Callable[[K, V], Result[New]], *, name: str | None = None) -> Table[K, New]: ...
     def map(self, function: Callable[..., Any], *, name: str | None = None) -> Table[K, Any]:
         """Return a table with `function(value)` or `function(key, value)` as its values.
 
@@ -126,7 +123,7 @@ class Table(Flow[K, V]):
         return self._derive("map", adapt_to_key(function), self._types.register_value_functions(function), name)
 
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Table[Any, Row],
         joiner: Callable[[V, Row], Result[New]],
@@ -137,7 +134,7 @@ class Table(Flow[K, V]):
         store: str | None = None,
     ) -> Table[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Table[Any, Row],
         joiner: Callable[[K, V, Row], Result[New]],
@@ -148,7 +145,7 @@ class Table(Flow[K, V]):
         store: str | None = None,
     ) -> Table[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Table[Any, Row],
         joiner: Callable[[V, Row | None], Result[New]],
@@ -159,7 +156,7 @@ class Table(Flow[K, V]):
         store: str | None = None,
     ) -> Table[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Table[Any, Row],
         joiner: Callable[[K, V, Row | None], Result[New]],
@@ -170,7 +167,7 @@ class Table(Flow[K, V]):
         store: str | None = None,
     ) -> Table[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Table[Any, Row],
         joiner: Callable[[V | None, Row | None], Result[New]],
@@ -181,7 +178,7 @@ class Table(Flow[K, V]):
         store: str | None = None,
     ) -> Table[K, New]: ...
     @overload
-    def join(
+    def join[Row, New = Any](
         self,
         other: Table[Any, Row],
         joiner: Callable[[K, V | None, Row | None], Result[New]],
@@ -232,9 +229,13 @@ class Table(Flow[K, V]):
         return joined if store is None else add_table(joined, store)
 
     @overload
-    def group_by(self, function: Callable[[V], New | None], *, name: str | None = None) -> GroupedTable[New, V]: ...
+    def group_by[New = Any](
+        self, function: Callable[[V], New | None], *, name: str | None = None
+    ) -> GroupedTable[New, V]: ...
     @overload
-    def group_by(self, function: Callable[[K, V], New | None], *, name: str | None = None) -> GroupedTable[New, V]: ...
+    def group_by[New = Any](
+        self, function: Callable[[K, V], New | None], *, name: str | None = None
+    ) -> GroupedTable[New, V]: ...
     def group_by(self, function: Callable[..., Any], *, name: str | None = None) -> GroupedTable[Any, V]:
         """Group the rows by `function(value)` or `function(key, value)`, for `count`, `reduce` or `aggregate`.
 
@@ -255,7 +256,7 @@ class Table(Flow[K, V]):
         return GroupedTable(self._app, changes._node, key)
 
     @overload
-    def top(  # type: ignore[overload-overlap]
+    def top[New = Any](  # type: ignore[overload-overlap]
         self: Table[WindowedKey[New], V], n: int, *, store: str | None = None
     ) -> Table[WindowedKey[str], list[tuple[New, V]]]: ...
     @overload
@@ -494,7 +495,7 @@ class Table(Flow[K, V]):
         return result
 
 
-class GroupedTable(Flow[K, V]):
+class GroupedTable[K = Any, V = Any](Flow[K, V]):
     """The rows of a table in groups, as `Table.group_by` returns them.
 
     If a row changes, its old value is subtracted from its old group, and its new value is added to its new group.
@@ -518,11 +519,15 @@ class GroupedTable(Flow[K, V]):
         )
 
     @overload
-    def sum(self: GroupedTable[K, New | None], *, store: str | None = None) -> Table[K, New]: ...
+    def sum[New = Any](self: GroupedTable[K, New | None], *, store: str | None = None) -> Table[K, New]: ...
     @overload
-    def sum(self, function: Callable[[V], Summable[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    def sum[New = Any](
+        self, function: Callable[[V], Summable[New] | None], *, store: str | None = None
+    ) -> Table[K, New]: ...
     @overload
-    def sum(self, function: Callable[[K, V], Summable[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    def sum[New = Any](
+        self, function: Callable[[K, V], Summable[New] | None], *, store: str | None = None
+    ) -> Table[K, New]: ...
     def sum(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Table[K, Any]:
         """Return a table with the sum of the numbers in the rows of each group.
 
@@ -545,9 +550,13 @@ class GroupedTable(Flow[K, V]):
     @overload
     def mean(self: GroupedTable[K, Decimal | None], *, store: str | None = None) -> Table[K, Decimal]: ...
     @overload
-    def mean(self, function: Callable[[V], Divisible[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    def mean[New = Any](
+        self, function: Callable[[V], Divisible[New] | None], *, store: str | None = None
+    ) -> Table[K, New]: ...
     @overload
-    def mean(self, function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    def mean[New = Any](
+        self, function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None
+    ) -> Table[K, New]: ...
     def mean(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Table[K, Any]:
         """Return a table with the average of the numbers in the rows of each group.
 
@@ -583,7 +592,7 @@ class GroupedTable(Flow[K, V]):
         )
 
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self,
         initial: Callable[[], First],
         add: Callable[[V, First | Any], Result[New]],
@@ -592,7 +601,7 @@ class GroupedTable(Flow[K, V]):
         store: str | None = None,
     ) -> Table[K, New]: ...
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self,
         initial: Callable[[], First],
         add: Callable[[K, V, First | Any], Result[New]],
@@ -680,7 +689,7 @@ def _get_lookup_delays_ms(task: TaskContext, store: str) -> Mapping[str, int]:
     return table_store.delays_ms
 
 
-def add_stored_table(
+def add_stored_table[K = Any](
     flow: Flow[K, Any],
     operation: str,
     make: MakeOperator,
@@ -724,7 +733,7 @@ def add_stored_table(
     return table
 
 
-def add_versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
+def add_versioned_table[K = Any, V = Any](flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
     """Add a table of a flow's records to the topology that also keeps earlier values for `kept_ms`, and return it."""
     key = flow._key
     value = flow._value
@@ -749,7 +758,7 @@ def add_versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V
     return table
 
 
-def add_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
+def add_table[K = Any, V = Any](flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
     """Add a table with the latest value of each key of a flow to the topology, and return it.
 
     The keys must be in the correct partitions already. Without `store`, its state gets a generated name.

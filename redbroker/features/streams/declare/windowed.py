@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from redbroker.client.values.windowed_key import WindowedKey, make_windowed_serde
-from redbroker.features.streams.declare.flow import Flow, K, New, Result, V
+from redbroker.features.streams.declare.flow import Flow, Result
 from redbroker.features.streams.declare.summaries import (
     RANKING_KEY,
     Divisible,
@@ -42,12 +42,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.state.stores.view import View
 
 
-First = TypeVar("First")
-To = TypeVar("To", bound=Flow[Any, Any])
-"""The results are a table, or a stream."""
-
-
-class Windowed(Flow[K, V], Generic[To, K, V]):
+class Windowed[To: Flow[Any, Any], K = Any, V = Any](Flow[K, V]):
     """Records grouped by key and window, as `windowed_by` returns them. The keys of its results are `WindowedKey`s.
 
     Aggregates such as `count` and `sum` return a table that changes with each record; after `final`, a stream.
@@ -107,23 +102,27 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         )
 
     @overload
-    def sum(self: Windowed[Table, K, New | None], *, store: str | None = None) -> Table[WindowedKey[K], New]: ...
+    def sum[New = Any](
+        self: Windowed[Table, K, New | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def sum(
+    def sum[New = Any](
         self: Windowed[Table, K, V], function: Callable[[V], Summable[New] | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def sum(
+    def sum[New = Any](
         self: Windowed[Table, K, V], function: Callable[[K, V], Summable[New] | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def sum(self: Windowed[Stream, K, New | None], *, store: str | None = None) -> Stream[WindowedKey[K], New]: ...
+    def sum[New = Any](
+        self: Windowed[Stream, K, New | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def sum(
+    def sum[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[V], Summable[New] | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def sum(
+    def sum[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[K, V], Summable[New] | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     def sum(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
@@ -152,11 +151,11 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         self: Windowed[Table, K, Decimal | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], Decimal]: ...
     @overload
-    def mean(
+    def mean[New = Any](
         self: Windowed[Table, K, V], function: Callable[[V], Divisible[New] | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def mean(
+    def mean[New = Any](
         self: Windowed[Table, K, V], function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
@@ -168,11 +167,11 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         self: Windowed[Stream, K, Decimal | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], Decimal]: ...
     @overload
-    def mean(
+    def mean[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[V], Divisible[New] | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def mean(
+    def mean[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     def mean(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
@@ -193,23 +192,27 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         return self._summarize(declare_mean(self, function), store)
 
     @overload
-    def min(self: Windowed[Table, K, New | None], *, store: str | None = None) -> Table[WindowedKey[K], New]: ...
+    def min[New = Any](
+        self: Windowed[Table, K, New | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def min(
+    def min[New = Any](
         self: Windowed[Table, K, V], function: Callable[[V], New | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def min(
+    def min[New = Any](
         self: Windowed[Table, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def min(self: Windowed[Stream, K, New | None], *, store: str | None = None) -> Stream[WindowedKey[K], New]: ...
+    def min[New = Any](
+        self: Windowed[Stream, K, New | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def min(
+    def min[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[V], New | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def min(
+    def min[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     def min(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
@@ -229,23 +232,27 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         return self._summarize(declare_extreme(self, min, function), store)
 
     @overload
-    def max(self: Windowed[Table, K, New | None], *, store: str | None = None) -> Table[WindowedKey[K], New]: ...
+    def max[New = Any](
+        self: Windowed[Table, K, New | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def max(
+    def max[New = Any](
         self: Windowed[Table, K, V], function: Callable[[V], New | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def max(
+    def max[New = Any](
         self: Windowed[Table, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def max(self: Windowed[Stream, K, New | None], *, store: str | None = None) -> Stream[WindowedKey[K], New]: ...
+    def max[New = Any](
+        self: Windowed[Stream, K, New | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def max(
+    def max[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[V], New | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def max(
+    def max[New = Any](
         self: Windowed[Stream, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
     ) -> Stream[WindowedKey[K], New]: ...
     def max(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
@@ -360,7 +367,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         return self._aggregate("reduce", lambda: None, checked_update, merge, store, takes_none=takes_none)
 
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self: Windowed[Table, K, V],
         initial: Callable[[], First],
         update: Callable[[V, First | Any], Result[New]],
@@ -369,7 +376,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         store: str | None = None,
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self: Windowed[Table, K, V],
         initial: Callable[[], First],
         update: Callable[[K, V, First | Any], Result[New]],
@@ -378,7 +385,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         store: str | None = None,
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self: Windowed[Stream, K, V],
         initial: Callable[[], First],
         update: Callable[[V, First | Any], Result[New]],
@@ -387,7 +394,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         store: str | None = None,
     ) -> Stream[WindowedKey[K], New]: ...
     @overload
-    def aggregate(
+    def aggregate[First, New = Any](
         self: Windowed[Stream, K, V],
         initial: Callable[[], First],
         update: Callable[[K, V, First | Any], Result[New]],

@@ -6,7 +6,6 @@ before, they find their stores again.
 
 from collections.abc import Callable, Iterable
 from itertools import count
-from typing import TypeVar
 
 from redbroker.base.advice import Finding
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -28,8 +27,6 @@ from redbroker.features.streams.state.description import (
     StoredState,
     SubtopologyDescription,
 )
-
-D = TypeVar("D", bound=Described)
 
 
 def adopt_topics(previous: Application, current: Application) -> tuple[dict[str, str], dict[str, bool]]:
@@ -402,7 +399,7 @@ def check_partition(stored: Application, name: str, partition: int) -> None:
         _check_partitions(stored.id, part, part.model_copy(update={"partitions": partition + 1}))
 
 
-def _keep_later_fields(new: D, old: D | None) -> D:
+def _keep_later_fields[D: Described](new: D, old: D | None) -> D:
     """Return `new` with the unknown fields of `old`, which a later version of RedBroker has added."""
     return new if old is None else new.model_copy(update=old.model_extra)
 

@@ -12,13 +12,12 @@ The graph of nodes has no cycles. But connected nodes share a task, and a task c
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import permutations
-from typing import Generic
 
-from redbroker.features.streams.plan.groups import Groups, N, connect, list_shared_sources
+from redbroker.features.streams.plan.groups import Groups, HasParents, connect, list_shared_sources
 
 
 @dataclass
-class Layout(Generic[N]):
+class Layout[N: HasParents]:
     """What the stored state of an app fixes of its groups and copies. It is empty for a new app.
 
     stored_groups the name of the stored group of each source, join and store that has one
@@ -66,7 +65,7 @@ class Layout(Generic[N]):
         )
 
 
-def find_cyclic(
+def find_cyclic[N: HasParents](
     nodes: Sequence[N], topics: Sequence[tuple[N, N]], layout: Layout[N], upstream_of: Collection[N]
 ) -> set[N]:
     """Return the nodes of each group that sends to itself, if it has or reaches one of the nodes `upstream_of`."""
@@ -79,7 +78,7 @@ def find_cyclic(
     return cyclic
 
 
-def plan_cuts(
+def plan_cuts[N: HasParents](
     nodes: Sequence[N], topics: Sequence[tuple[N, N]], cyclic: Collection[N], layout: Layout[N]
 ) -> Mapping[frozenset[N], Sequence[tuple[N, N]]]:
     """Return the connections (parent, child) that must go through a topic, so that no `cyclic` node is in a cycle.
@@ -112,7 +111,7 @@ def plan_cuts(
     return cuts_by_group
 
 
-def _find_sender_in_stored_group(
+def _find_sender_in_stored_group[N: HasParents](
     node: N, cuts: Sequence[tuple[N, N]], groups: Groups[N], layout: Layout[N]
 ) -> N | None:
     """Return a node in the stored group of a store, if one of the `cuts` has led the store's records out of that group.
@@ -132,7 +131,7 @@ def _find_sender_in_stored_group(
     )
 
 
-def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyclic: bool) -> list[N]:
+def _choose_cut_parents[N: HasParents](node: N, groups: Groups[N], layout: Layout[N], *, is_cyclic: bool) -> list[N]:
     """Return the parents whose records a node gets through a copy. At least one parent remains.
 
     A stored copy stays. Where a new one would lack rows, the cycle is left as it is. Two stored groups cannot merge, so
@@ -173,7 +172,7 @@ def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyc
     return cut_parents
 
 
-def _is_out_of_reach(table: N, other: N, join: N, groups: Groups[N], layout: Layout[N]) -> bool:
+def _is_out_of_reach[N: HasParents](table: N, other: N, join: N, groups: Groups[N], layout: Layout[N]) -> bool:
     """Return whether the `other` parent of a join is in another stored group, which cannot get all rows of `table`."""
     stored_group = layout.find_stored_group(groups.get(table))
     other_stored_group = layout.find_stored_group(groups.get(other))

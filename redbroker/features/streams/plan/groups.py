@@ -1,7 +1,7 @@
 """Groups of connected nodes. Each group of a plan is a subtopology."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 
 class HasParents(Protocol):
@@ -12,10 +12,7 @@ class HasParents(Protocol):
         """The nodes whose records it gets within a task."""
 
 
-N = TypeVar("N", bound=HasParents)
-
-
-class Groups(Generic[N]):
+class Groups[N: HasParents]:
     """Groups of connected nodes, and the internal topics between them. At first, each node is a group of its own.
 
     topics   for each internal topic: a node in the group that writes it, and one in the group that reads it
@@ -50,7 +47,7 @@ class Groups(Generic[N]):
         return downstream
 
 
-def list_shared_sources(stored_groups: Mapping[N, str]) -> list[list[N]]:
+def list_shared_sources[N: HasParents](stored_groups: Mapping[N, str]) -> list[list[N]]:
     """Return the sources of each stored group. They stay together, even if nothing joins them any more."""
     sources: dict[str, list[N]] = {}
     for node, stored_group in stored_groups.items():
@@ -59,7 +56,9 @@ def list_shared_sources(stored_groups: Mapping[N, str]) -> list[list[N]]:
     return list(sources.values())
 
 
-def connect(nodes: Sequence[N], stored_groups: Mapping[N, str], topics: Iterable[tuple[N, N]] = ()) -> Groups[N]:
+def connect[N: HasParents](
+    nodes: Sequence[N], stored_groups: Mapping[N, str], topics: Iterable[tuple[N, N]] = ()
+) -> Groups[N]:
     """Return the groups in which each node is with all its parents, and each source with those of its stored group.
 
     `stored_groups` has the name of the stored group of each node that has one.

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.base.advice import Advice
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error, suggest_similar_name
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.plan import Plan
     from redbroker.features.streams.storage.stored_task import StateReads
 
-
-T = TypeVar("T")
 
 DESCRIPTION_CACHE_S = 5.0
 """How long the description of an application is used before it is read again."""
@@ -207,7 +205,7 @@ def _list_serdes(text: Serde, json: Serde) -> dict[str, Serde]:
 class BlockingCalls(Protocol):
     """Runs a call in the event loop of the app, and blocks until it ends."""
 
-    def run(self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool = False) -> T: ...
+    def run[T](self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool = False) -> T: ...
 
 
 class StoreReads(Protocol):
@@ -515,5 +513,5 @@ class BlockingQuery:
                 for field, stored in page:
                     yield from location.decode_field(field, stored, start_ms)
 
-    def _read(self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _read[T](self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
         return self._calls.run(read, only_reads=True)

@@ -5,7 +5,7 @@ import json
 import re
 from collections.abc import Coroutine, Iterable
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from redbroker import RedBroker
 from redbroker.engine.log.log import Read, ReadResult
@@ -15,7 +15,6 @@ from redbroker.wire.records import iter_records
 from tests.features.streams.results.model import format_key
 from tests.support.virtual_time import VirtualLoop
 
-T = TypeVar("T")
 Pair = tuple[str | None, Any]
 START = datetime(2026, 1, 1, tzinfo=UTC)
 START_MS = int(START.timestamp() * 1000)
@@ -88,7 +87,7 @@ def decode(key: bytes | None, value: bytes | None) -> Pair:
     return decoded_key, decoded_value
 
 
-def run_on_virtual_time(work: Coroutine[Any, Any, T]) -> T:
+def run_on_virtual_time[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a loop that never waits. So a busy machine does not change what happens."""
     with asyncio.Runner(loop_factory=lambda: VirtualLoop(ITERATION_S)) as runner:
         return runner.run(work)

@@ -20,7 +20,7 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.base.folded_log import Reminders
 from redbroker.base.progress import DueStep
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.client.app.queues.runner")
 
-K = TypeVar("K", bound=Hashable)
 
 NESTED_JOBS_MAX = 1_000
 NESTED_CHILDREN_MAX = 64
@@ -271,7 +270,7 @@ class LentSlots:
         return self._counts.retried + self._counts.dead
 
 
-def _decrement(counts: Counter[K], key: K) -> None:
+def _decrement[K: Hashable](counts: Counter[K], key: K) -> None:
     """Lower a count, and delete its key at 0."""
     counts[key] -= 1
     if not counts[key]:

@@ -7,7 +7,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import INTERVAL_S
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.client.app.queues.runner")
 
-T = TypeVar("T")
 
 CALLS_PER_LOCK = 6
 TIMEOUT_S_MIN = 2.0
@@ -62,7 +61,7 @@ class ParkedJobs:
         self.functions = set(functions)
         """The functions that may have parked jobs, as far as this process knows."""
 
-    async def call(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def call[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Make a call of the store, and repeat it for a short time if it fails."""
         return await call_with_retries(call, self._timeout_s, setting="")
 

@@ -7,15 +7,13 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
 
-
-T = TypeVar("T")
 
 COUNT_SENDS = ContextVar[Callable[[int], None]]("redbroker_count_sends")
 """Reaches `TimeLimit.count_sends` in the app, which keeps the time for its child."""
@@ -30,7 +28,7 @@ class ChildCall(HandlerCall):
         super().__init__(context=job, storage_url=storage_url, may_run_again=may_run_again)
         self._calls: AppLoop | None = None
 
-    def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Start the app's event loop in a thread if it does not run yet, and add a send to this call."""
         self._calls = calls
         if calls.loop is None:

@@ -1,12 +1,12 @@
 """The handle of a job set, for async and for synchronous code."""
 
 import contextlib
+import inspect
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.sending.handler_call import runs_in_app_loop
-from redbroker.base.python_internals import mark_as_async
 from redbroker.features.jobs.app.job_results import JobError
 from redbroker.features.jobs.app.result_waits import report_poll
 from redbroker.features.jobs.app.sent_job import REQUEST_TIMEOUT_S, BlockingSentJob, SentJob
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 __all__ = ["BlockingJobSet", "JobSet"]
 
-P = ParamSpec("P")
 CLOSED = (
     "This job set is closed, so only its members can add jobs, with `job.set.add(…)`. Fix: add the job within the block"
     " of `open_set`, or open another set."
@@ -51,8 +50,8 @@ class JobSet:
         self._additions = additions
         self._member_queues = set[str]()  # a job that waits for the final job also waits for these
 
-    @mark_as_async
-    def add(self, function: SetFunction[P], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
+    @inspect.markcoroutinefunction
+    def add[**P](self, function: SetFunction[P], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
         """Add a job that calls a job function with these arguments, and return the id of the job.
 
             await pages.add(read_page, 7, page=1)
@@ -199,7 +198,7 @@ class BlockingJobSet:
         """The final job, for its status and result."""
         return self._set.final.blocking
 
-    def add(self, function: SetFunction[P], /, *args: P.args, **kwargs: P.kwargs) -> str:
+    def add[**P](self, function: SetFunction[P], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Add a job that calls a job function with these arguments, and return its id. See `JobSet.add`."""
         job_id, due_additions = self._set._append(function, args, kwargs)
         if due_additions is not None:

@@ -1,7 +1,7 @@
 """A job that is meant for a set, before it is stored there."""
 
 import json
-from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.app.calls.after_set import find_after_set_ids
 from redbroker.features.jobs.app.checked_options import CheckedOptions, check_waiting_job, join_headers
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.rules.set_ids import SetId
-
-P = ParamSpec("P")
 
 
 class NewSetJob(NamedTuple):
@@ -75,7 +73,7 @@ class NewSetJob(NamedTuple):
         return SetMember(token, self.queue.name, options.topic, *options.start, batch)
 
 
-class SetFunction(Protocol[P]):
+class SetFunction[**P](Protocol):
     """A job function with the parameters P, with or without `options(…)`."""
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> object: ...

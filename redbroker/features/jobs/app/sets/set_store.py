@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Concatenate
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.features.jobs.app.stores import get_queue_store, get_store_timeout_s
@@ -12,9 +12,6 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.engine.metadata.topic import Topic
     from redbroker.features.jobs.rules.set_ids import SetId
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class SetGoneError(KafkaError):
@@ -38,7 +35,7 @@ class SetStore:
         self._timeout_s = timeout_s or get_store_timeout_s(sender)
         self._refusal_limit_s = math.inf if timeout_s else sender.refusal_limit_s
 
-    async def run(
+    async def run[**P, R](
         self, call: Callable[Concatenate[Topic, str, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Await a method of `calls` with the topic and the id of the set before `args`. Raises KafkaError."""
@@ -51,6 +48,6 @@ class SetStore:
 
         return await self.retry(run_once)
 
-    async def retry(self, call: Callable[[], Awaitable[R]]) -> R:
+    async def retry[R](self, call: Callable[[], Awaitable[R]]) -> R:
         """Await any idempotent call, and repeat it as those of this set. Raises KafkaError."""
         return await call_with_retries(call, self._timeout_s, setting="", refusal_limit_s=self._refusal_limit_s)

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from redbroker.features.streams.state.stores.emptied_windows import EmptiedWindows
 from redbroker.features.streams.state.stores.history import History
@@ -21,9 +21,6 @@ if TYPE_CHECKING:
     from redbroker.features.streams.state.stream_time import SavedTime, StreamTime
     from redbroker.features.streams.storage.keys import TaskKeys
     from redbroker.features.streams.storage.stored_task import StateReads
-
-
-Part = TypeVar("Part", Store, Timers, WindowStore, References, NotedTimes)
 
 
 class TaskState:
@@ -126,7 +123,9 @@ class TaskState:
         """Return the times that the task notes for its next owners."""
         return self._get_or_create(NotedTimes, b"noted times", lambda: NotedTimes(self._keys.task, self._fields))
 
-    def _get_or_create(self, part_type: type[Part], key: bytes, create: Callable[[], Part]) -> Part:
+    def _get_or_create[Part: (Store, Timers, WindowStore, References, NotedTimes)](
+        self, part_type: type[Part], key: bytes, create: Callable[[], Part]
+    ) -> Part:
         """Return the part of the state with this Redis key. At the first call, it is created and joins the commits."""
         part = self._parts.get(key)
         if part is None:

@@ -12,7 +12,7 @@ from decimal import Decimal
 from ipaddress import ip_address, ip_interface, ip_network
 from pathlib import Path, PurePosixPath
 from types import MappingProxyType
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 from uuid import UUID
 
 import msgspec
@@ -34,7 +34,6 @@ from tests.support.drawn_values import ANNOTATED_VALUES, ANYTHING, Bag, Box, Siz
 from tests.support.repetitions import quick_examples
 from tests.support.servers import Server
 
-T = TypeVar("T")
 ID = UUID(int=7)
 ROW = {"id": ID, "at": datetime(2026, 5, 1, tzinfo=UTC), "price": Decimal("1.50"), "icon": b"\xff", "size": (1, 2)}
 FORM = MultiValueDict({"email": ["ann@example.com"]})
@@ -72,7 +71,7 @@ class Crate(Box):
 
 
 @dataclass
-class Page(Generic[T]):
+class Page[T]:
     items: list[T]
 
 
@@ -317,7 +316,7 @@ async def test_values_pass_a_server_and_a_child_process(valkey: Server) -> None:
         assert (status.state, status.result) == ("succeeded", ROW)
 
 
-class Reply(BaseModel, Generic[T]):
+class Reply[T](BaseModel):
     data: T
 
 
