@@ -47,7 +47,7 @@ __all__ = [
     "TopicDescription",
 ]
 
-log = logging.getLogger("redbroker.client.admin")
+log = logging.getLogger(__name__)
 
 
 class AdminConfig(ClientConfig):

@@ -1,6 +1,6 @@
 """A warning that says what to do about it.
 
-    LATE = Advice("redbroker.streams.counts", "{operation} got a late record.", fix="raise grace=.")
+    LATE = Advice(__name__, "{operation} got a late record.", fix="raise grace=.")
     LATE.about(operation="count-1").log()
 
 Each `Advice` is a constant of its module. So a test can list them all, and check that each fix has been followed.
@@ -22,7 +22,7 @@ _reminders: dict[str, RateLimitedLog] = {}  # by the name of the logger
 class Advice:
     """A kind of problem, and its fix. The strings can have {fields}, which `about` fills in.
 
-    logger       the name of the logger, by which users filter
+    logger       the name of the logger: that of the module
     problem      what has happened, and what follows from it
     fix          what the user can do; empty if nothing needs to be done
     needs_reset  whether the fix includes a reset of the app. The warning then says what that costs

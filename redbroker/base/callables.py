@@ -9,7 +9,7 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
-log = logging.getLogger("redbroker.client.app.app")  # the warnings are about functions of an app
+log = logging.getLogger(__name__)
 
 LAYERS_MAX = 100
 WARNINGS_MAX = 1_000

@@ -19,7 +19,7 @@ from typing import NoReturn
 from redbroker.base.background import wait_for_event
 from redbroker.base.errors import KafkaError
 
-log = logging.getLogger("redbroker.client.periodic")  # programs set the level of the SDK with `redbroker.client`
+log = logging.getLogger(__name__)
 
 TICK_S = 0.25
 EARLY_S = 0.002

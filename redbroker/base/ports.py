@@ -5,7 +5,7 @@ import logging
 import socket
 from functools import cache
 
-WORKER_LOG = logging.getLogger("redbroker.broker.server")
+log = logging.getLogger(__name__)
 
 
 def is_ipv6_wildcard(host: str) -> bool:
@@ -13,14 +13,12 @@ def is_ipv6_wildcard(host: str) -> bool:
     return ":" in host and set(host) <= {":", "0"}
 
 
-def open_port(
-    host: str, port: int, backlog: int | None = None, *, shared: bool = False, log: logging.Logger = WORKER_LOG
-) -> socket.socket:
+def open_port(host: str, port: int, backlog: int | None = None, *, shared: bool = False) -> socket.socket:
     """Return a socket that listens on an address. Raises OSError.
 
     The host `::` means all addresses, of both IPv6 and IPv4. Pass `shared` if another listener uses the same port
-    number: then `::` takes only IPv6, and leaves the IPv4 addresses free. It also takes only IPv6, with a warning in
-    `log`, if another program has the port for IPv4.
+    number: then `::` takes only IPv6, and leaves the IPv4 addresses free. It also takes only IPv6, with a warning, if
+    another program has the port for IPv4.
     """
     dual_stack = is_ipv6_wildcard(host) and not shared
     if dual_stack and not socket.has_dualstack_ipv6():  # a machine without IPv6
@@ -33,12 +31,12 @@ def open_port(
         if not dual_stack or error.errno != errno.EADDRINUSE:
             raise
     ipv6_socket = socket.create_server((host, port), family=family, backlog=backlog)
-    _warn_of_missing_ipv4(port, log)
+    _warn_of_missing_ipv4(port)
     return ipv6_socket
 
 
 @cache  # once for each port: a worker opens it twice, first only to check it
-def _warn_of_missing_ipv4(port: int, log: logging.Logger) -> None:
+def _warn_of_missing_ipv4(port: int) -> None:
     log.warning(
         "Port %d is in use for IPv4, so [::]:%d accepts only IPv6. Fix: if clients need IPv4, choose another port.",
         port,
@@ -46,7 +44,7 @@ def _warn_of_missing_ipv4(port: int, log: logging.Logger) -> None:
     )
 
 
-def listen_on_host(host: str, port: int, log: logging.Logger = WORKER_LOG) -> socket.socket:
+def listen_on_host(host: str, port: int) -> socket.socket:
     """Resolve a host name, and return a socket that listens on its first address. Raises OSError."""
     *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-    return open_port(str(address[0]), port, log=log)
+    return open_port(str(address[0]), port)

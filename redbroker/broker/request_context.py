@@ -102,9 +102,9 @@ class Broker:
         self.encoded_topics = EncodedTopics()
         self.logins = Logins(engine.security, settings, self.audit)
         self.quotas = Quotas(engine, settings)
-        self.closed_log = RateLimitedLog(logging.getLogger("redbroker.broker.connection"))
-        self.old_clients_log = Reminders(logging.getLogger("redbroker.broker.connection"))
-        self.failed_log = RateLimitedLog(logging.getLogger("redbroker.broker.dispatch"))
+        self.closed_log = RateLimitedLog(logging.getLogger(__name__))
+        self.old_clients_log = Reminders(logging.getLogger(__name__))
+        self.failed_log = RateLimitedLog(logging.getLogger(__name__))
         self.budget = FrameBudget(settings.frame_bytes_in_flight_max, receivers=())  # the server sets its own
         self.reading_fetch_count = 0  # Fetch requests that read from Redis now
         # The semaphores of `get_user_semaphore`, which limit how many requests of one kind a user runs at once.

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from redbroker.security.listeners import Listener
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker")
+log = logging.getLogger(__name__)
 
 IMPORTED_S = time.monotonic()
 DUPLICATE_SIGNAL_S = 0.5

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from redbroker.cli.serve import Ready
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker")
+log = logging.getLogger(__name__)
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 CHECK_S = 0.5

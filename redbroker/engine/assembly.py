@@ -26,6 +26,8 @@ from redbroker.engine.roles.candidate import Candidate
 from redbroker.engine.storage_url import is_embedded
 from redbroker.engine.wiring import import_relayed_tier, import_voters
 
+log = logging.getLogger(__name__)
+
 if TYPE_CHECKING:
     from redbroker.engine.lifetime import Lifetime
     from redbroker.engine.notifications import Notifications
@@ -51,7 +53,6 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
     """
     durability = Durability(settings, storage.replicas, storage.source)
     embedded = is_embedded(settings.storage_url)
-    logger = logging.getLogger(check_permissions.__module__)  # users filter these warnings by that name
     replica_counts = None
     # With voters (`keeps_in_sync`), the number of copies comes from their state. Otherwise the replicas are counted.
     if not storage.keeps_in_sync and not embedded:
@@ -64,7 +65,7 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         if embedded:
             return
         for finding in await check_permissions(storage, settings):
-            logger.warning("%s", finding)
+            log.warning("%s", finding)
 
     async def check_settings() -> None:
         sharing_findings, settings_findings = await asyncio.gather(
@@ -73,7 +74,7 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         server_findings.extend([*sharing_findings, *settings_findings])
         if settings.strict:
             if not storage.config_access.can_read:
-                logger.warning(UNCHECKED_CONFIG_WARNING)
+                log.warning(UNCHECKED_CONFIG_WARNING)
             reject_risks(settings_findings)  # without `sharing_findings`: `strict` accepts a shared database
 
     notifications = RedisNotifications(storage, settings)

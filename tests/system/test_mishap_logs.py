@@ -65,7 +65,7 @@ class Shop:
 
 @pytest.fixture(autouse=True)
 def info_level(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "redbroker.client")
+    caplog.set_level(logging.INFO, "redbroker")
 
 
 def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:

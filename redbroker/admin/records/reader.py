@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.records import BatchHeader
 
-log = logging.getLogger("redbroker.operations.reader")
+log = logging.getLogger(__name__)
 
 READ_BYTES = 1 << 20
 """Maximum bytes of one read over all partitions, so that decoding does not block the event loop for long."""

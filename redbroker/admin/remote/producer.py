@@ -25,7 +25,7 @@ from redbroker.wire.validation import format_too_large
 if TYPE_CHECKING:
     from redbroker.admin.remote.through_port import ThroughPort
 
-log = logging.getLogger("redbroker.operations.port.producer")
+log = logging.getLogger(__name__)
 
 BATCH_BYTES = 256 << 10
 QUOTA_WAIT_S = 600.0

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.admin.remote.connection import PortConnection
     from redbroker.settings.kafka_configs.values import ConfigValue
 
-log = logging.getLogger("redbroker.operations.port.topics")
+log = logging.getLogger(__name__)
 
 THROTTLED_ATTEMPTS_MAX = 10
 INT32_MAX = 2**31 - 1

@@ -13,7 +13,7 @@ from typing import Any
 
 from redbroker.base.periodic import repeat
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 CLOSE_INTERVAL_S = 1.0
 CLOSE_TIMEOUT_S = 2.0

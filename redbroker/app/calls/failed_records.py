@@ -13,7 +13,7 @@ from redbroker.base.types import format_record_position
 from redbroker.client.failure_headers import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
 from redbroker.client.types import ConsumerRecord, Sent
 
-log = logging.getLogger("redbroker.client.app.copies")
+log = logging.getLogger(__name__)
 
 SEND_AGAIN_S = 0.1
 """Delay before a copy is sent again, after the producer's `delivery_timeout_ms`."""

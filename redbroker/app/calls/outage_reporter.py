@@ -14,7 +14,7 @@ from redbroker.engine.reports.outage_reports import REFRESH_S, ReportedOutage, e
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger("redbroker.client.app.outages")
+log = logging.getLogger(__name__)
 
 GAP_S = 0.2
 """The least time between two reports, however often outages begin and end."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.app.retries import Retry
     from redbroker.client.clock import Clock
 
-log = logging.getLogger("redbroker.client.app.outages")
+log = logging.getLogger(__name__)
 
 DELAYS_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 4.0)
 FAILURES_IN_A_ROW_MAX = 100

@@ -7,7 +7,7 @@ from typing import Any
 
 from redbroker.base.folded_log import Reminders
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 JOB_FIX = "declare the function with own_process=True, so that it is killed, or set timeouts on the calls inside it"
 HANDLER_FIX = "set timeouts on the calls inside the handler, or let it send a job to a function with own_process=True"

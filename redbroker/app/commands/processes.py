@@ -25,7 +25,7 @@ from redbroker.base.children import RestartBackoff, build_module_command, descri
 from redbroker.base.errors import UsageError, format_install_advice
 from redbroker.base.stop_signals import DEFAULT_STOP_HANDLERS, DUPLICATE_SIGNAL_S, stop_signalled
 
-log = logging.getLogger("redbroker.run")
+log = logging.getLogger(__name__)
 
 PARENT_VARIABLE = "_REDBROKER_RUN"
 """The variable with the number of a child, and its end of the link."""

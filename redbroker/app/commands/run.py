@@ -9,7 +9,7 @@ from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import report_error
 from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 
-log = logging.getLogger("redbroker.run")
+log = logging.getLogger(__name__)
 
 PROCESSES_MAX = 256
 ARGUMENTS = (

@@ -19,7 +19,7 @@ from redbroker.client.types import ConsumerRecord, Sent
 
 __all__ = ["CURRENT_BLOCK", "BatchContext", "BatchRecord"]
 
-log = logging.getLogger("redbroker.client.app.batch_context")
+log = logging.getLogger(__name__)
 
 FAILED_TOO_LATE = (
     "The handler has ended, so it is too late for a record to fail. Fix: await each task before the handler returns."

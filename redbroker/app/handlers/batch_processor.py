@@ -34,7 +34,7 @@ from redbroker.client.failure_headers import find_earlier_attempts
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 
-log = logging.getLogger("redbroker.client.app.processor")
+log = logging.getLogger(__name__)
 
 SENDS_AT_ONCE = 500
 SPLIT = "%s has failed with %d records, and is called with halves of them, to find those that fail: %s"

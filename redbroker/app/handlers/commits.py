@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
 
 
-log = logging.getLogger("redbroker.client.app.commits")
+log = logging.getLogger(__name__)
 
 OPEN = "open"
 UNCERTAIN = (-1, "")

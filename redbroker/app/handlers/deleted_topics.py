@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientTopics
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 RELOAD_S = 1.0
 """How long a rebalance waits for the list of topics."""

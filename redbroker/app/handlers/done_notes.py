@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Committed
     from redbroker.engine.interface import ClientDoneJournals
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 METADATA_MAX = 4_096
 DELIVERY_CHARACTERS = 100

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.rules.member_label import MemberLabel
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 RANDOM_WORD = re.compile(r"[0-9a-f]{8,}|(?=.*[0-9])[0-9a-f]{6,}|(?=.{8})(.*[0-9][a-z]){2}.*")
 """A word of a UUID, a token or a timestamp."""

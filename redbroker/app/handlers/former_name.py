@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.rules.group_position import GroupPosition
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 POLL_S = 0.5
 RENEW_S = 5.0

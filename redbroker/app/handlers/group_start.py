@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.client.connection import Connection
     from redbroker.client.consumer.consumer import Consumer
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 RETRY_S = 0.1
 RETRY_S_MAX = 1.0

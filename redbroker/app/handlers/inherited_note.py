@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Committed
     from redbroker.engine.interface import ClientDoneJournals
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 
 RETRY_S = 0.2

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger("redbroker.client.app.outages")
+log = logging.getLogger(__name__)
 
 
 class KeyReporter:

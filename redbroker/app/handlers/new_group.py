@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 LOOKUP_S = 5.0
 """The longest that the count may take. A later one would include many new records."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger("redbroker.client.app.orphaned_retries")
+log = logging.getLogger(__name__)
 
 
 async def log_orphaned_retries(engine: ClientEngine, subscriptions: Collection[tuple[str, str]]) -> None:

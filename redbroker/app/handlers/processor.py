@@ -55,7 +55,7 @@ from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.rules.skipped_events import format_resend_command
 
-log = logging.getLogger("redbroker.client.app.processor")
+log = logging.getLogger(__name__)
 
 LOGGED_TYPES_MAX = 100
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from redbroker.app.handlers.skipped_events import SkippedEvents
     from redbroker.app.sending.result_buffer import ResultBuffer
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 WAITING_RECORDS_MAX = 150_000
 """For all partitions of a subscription together."""

@@ -15,7 +15,7 @@ from redbroker.client.types import ConsumerRecord
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection
 
-log = logging.getLogger("redbroker.client.app.processor")
+log = logging.getLogger(__name__)
 
 LEFT_IN_LOG = object()
 """Takes the place of the value."""

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.renames import Rename
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 
 class OtherNames(NamedTuple):

@@ -66,7 +66,7 @@ from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.engine.reports.outage_reports import ReportedOutage
 from redbroker.engine.reports.service_reports import Flow
 
-log = logging.getLogger("redbroker.client.app.runner")
+log = logging.getLogger(__name__)
 
 LONG_CALL_S = 60.0
 """After so long, a call is on the list of problems, as `info`."""

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger("redbroker.client.app.processor")
+log = logging.getLogger(__name__)
 
 LOAD_S = 5.0
 NO_GROUP = b"\0"

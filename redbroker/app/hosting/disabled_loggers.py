@@ -7,7 +7,7 @@ imports. A configuration that names the logger `redbroker` disables none of its 
 import logging
 
 _WITNESS = logging.getLogger("redbroker.witness")
-"""It logs nothing, so no user disables it on purpose."""
+"""It logs nothing, so no user disables it on purpose. Its only parent is `redbroker`, so no other name spares it."""
 
 
 def list_loggers() -> list[logging.Logger]:

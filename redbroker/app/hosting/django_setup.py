@@ -10,7 +10,7 @@ from pathlib import Path
 from redbroker.app.declarations.declarations import Declarations
 from redbroker.app.hosting.disabled_loggers import list_loggers
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 _failed_settings: set[str] = set()
 

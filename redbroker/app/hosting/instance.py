@@ -59,7 +59,7 @@ else:
     restarts = LateModule("redbroker.app.hosting.restarts")
 
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 NO_PART = Part()
 NO_LIMIT_MS = 365 * 24 * 3_600_000

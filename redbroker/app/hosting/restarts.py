@@ -20,7 +20,7 @@ from redbroker.base.troubles import Troubles
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 BACKOFF_S = 1.0
 BACKOFF_S_MAX = 60.0

@@ -14,7 +14,7 @@ from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.probes import with_probes
 from redbroker.base.stop_signals import handle_stop_signals
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 NOTHING_TO_RUN = (
     "The app has nothing to run: no handler, stream, or function of a queue. Fix: import the modules that declare them,"

@@ -11,7 +11,7 @@ from redbroker.base.progress import STEPS, DueStep, Stall, StallDetector, Step
 from redbroker.base.troubles import LONG_CALL, Line, Owner, TroubleKey, Troubles
 from redbroker.engine.health.outage import WARN_AGAIN_S
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 OBSERVE_S = 1.0
 REMEDY = "It continues by itself when the cause is gone."

@@ -14,7 +14,7 @@ from redbroker.engine.health.outage import Outage
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 PING_S = 2.0
 """The storage is away if it does not respond within this time."""

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger("redbroker.client.app.queues.queue")
+log = logging.getLogger(__name__)
 
 
 class RunningInstance(Protocol):

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger("redbroker.client.app.topics")
+log = logging.getLogger(__name__)
 
 
 class AppTopics:

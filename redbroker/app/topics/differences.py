@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from redbroker.app.topics.declared import DeclaredTopic
     from redbroker.engine.metadata.topic import Topic
 
-LOGGER = "redbroker.client.app.topics"
 OTHER_PARTITIONS = (
     "Topic {topic} has {existing} partitions, but the app declares partitions={declared}. An existing topic is not"
     " changed."
@@ -24,17 +23,17 @@ OTHER_CONFIGS = "Topic {topic} exists without the declared {configs}. An existin
 SET_CONFIGS = "redbroker topic config {topic} {options}"
 
 MORE_PARTITIONS_DECLARED = Advice(
-    LOGGER,
+    __name__,
     OTHER_PARTITIONS,
     fix="declare partitions={existing}. Or, if no stream keeps state by its keys and their order does not matter:"
     " redbroker topic add-partitions {topic} --to {declared}",
 )
 FEWER_PARTITIONS_DECLARED = Advice(
-    LOGGER, OTHER_PARTITIONS, fix="declare partitions={existing}, because partitions cannot be removed"
+    __name__, OTHER_PARTITIONS, fix="declare partitions={existing}, because partitions cannot be removed"
 )
-CONFIGS_DIFFER = Advice(LOGGER, OTHER_CONFIGS, fix=SET_CONFIGS)
+CONFIGS_DIFFER = Advice(__name__, OTHER_CONFIGS, fix=SET_CONFIGS)
 CONFIGS_KEEP_LESS = Advice(
-    LOGGER,
+    __name__,
     OTHER_CONFIGS + " To keep it as it is, remove that from the declaration.",
     fix=SET_CONFIGS,
     deletes="{records}, for all readers and for good",

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from redbroker.settings.kafka_configs.values import ConfigValue
 
 
-log = logging.getLogger("redbroker.client.app.topics")
+log = logging.getLogger(__name__)
 
 
 async def ensure_as_durable(

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger("redbroker.client.app.own_topics")
+log = logging.getLogger(__name__)
 
 DEAD_LETTER_RETENTION_MS = 30 * 86_400_000
 

@@ -10,7 +10,7 @@ from redbroker.base.types import TopicPartition
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger("redbroker.streams.purge")
+log = logging.getLogger(__name__)
 
 
 async def delete_before(engine: ClientEngine, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:

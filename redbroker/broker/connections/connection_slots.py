@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-log = logging.getLogger("redbroker.broker.places")
+log = logging.getLogger(__name__)
 
 LOGINS_MAX = 64
 """More than these would need the open files that clients leave for Redis (open_files.py)."""

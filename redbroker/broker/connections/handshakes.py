@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from redbroker.metrics import Metrics
 
 
-log = logging.getLogger("redbroker.broker.handshakes")
+log = logging.getLogger(__name__)
 
 HANDSHAKE_S = 10.0
 TURN_S = 0.002

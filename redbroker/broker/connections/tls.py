@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-log = logging.getLogger("redbroker.broker.tls")
+log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-log = logging.getLogger("redbroker.broker.http_login")
+log = logging.getLogger(__name__)
 
 METRICS_PATHS = frozenset({"/healthz", "/metrics"})
 NO_LOGIN = (

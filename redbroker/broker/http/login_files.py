@@ -13,7 +13,7 @@ from redbroker.base.text_files import to_utf8
 from redbroker.settings.config import SettingsError
 from redbroker.settings.secret_files import format_path_unless_secret
 
-log = logging.getLogger("redbroker.broker.http_login")
+log = logging.getLogger(__name__)
 
 FILE_BYTES_MAX = 1 << 20
 TOKEN_CHARACTERS_MIN = 16

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger("redbroker.broker.exporter")
+log = logging.getLogger(__name__)
 
 VOTERS_SHARE = 0.25
 """How much of `metrics_timeout_ms` a voter that does not respond can take."""

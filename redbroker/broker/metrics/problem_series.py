@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.log.survey import LogSurvey
 
-log = logging.getLogger("redbroker.broker.exporter")
+log = logging.getLogger(__name__)
 
 SERIES_MAX = 2_000
 DISMISSALS_WAIT_S = 1.0

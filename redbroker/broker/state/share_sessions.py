@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.shares.dead_letters import MayWrite
 
-log = logging.getLogger("redbroker.broker.share_sessions")
+log = logging.getLogger(__name__)
 
 BEGIN_EPOCH = 0
 END_EPOCH = -1

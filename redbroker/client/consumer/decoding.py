@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import StoredBatch
 
 
-log = logging.getLogger("redbroker.client.consumer.fetch_buffer")  # programs filter logs by this name
+log = logging.getLogger(__name__)
 
 TRACEBACKS = LoggedTracebacks()
 GET_HEADERS = itemgetter(ConsumerRecord._fields.index("headers"))

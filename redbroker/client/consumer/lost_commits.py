@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger("redbroker.client.consumer.commits")
+log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 GIVEN_UP_CHECK_S = 1.0

@@ -5,7 +5,7 @@ import logging
 from redbroker.base.errors import KafkaError
 from redbroker.engine.health.outage import Outage
 
-log = logging.getLogger("redbroker.remote.outage")
+log = logging.getLogger(__name__)
 
 WARN_AFTER_S = 4.0
 """Requests must fail for this long before the first warning."""

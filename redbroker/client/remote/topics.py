@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import Configs
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.remote.topics")
+log = logging.getLogger(__name__)
 
 TOPIC_RESOURCE_TYPE = 2
 """The type of resource in the APIs for configs."""

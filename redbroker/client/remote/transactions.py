@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Append, Appended
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger("redbroker.remote.transactions")
+log = logging.getLogger(__name__)
 
 EPOCHS_PER_PRODUCER_ID = 1 << 16
 """The number of a transaction is its producer id times this, plus its epoch."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-log = logging.getLogger("redbroker.console.process")
+log = logging.getLogger(__name__)
 
 RESTART_DELAY_S = 5.0
 """Minimum time between two starts."""

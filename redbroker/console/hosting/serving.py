@@ -36,7 +36,7 @@ OPEN_S = 10.0
 """How long a request waits until the storage is open."""
 RETRY_S = 2.0
 
-log = logging.getLogger("redbroker.console.serving")
+log = logging.getLogger(__name__)
 
 STORAGE_NOT_OPEN = (
     "The console cannot use the storage yet. This page tries again. If this lasts, the log of the worker has the"

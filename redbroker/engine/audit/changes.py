@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.cluster.changes")
+log = logging.getLogger(__name__)
 
 UNLOGGED_MAX = 10_000
 """So many changes wait until a worker runs and writes them to its audit log. Older ones are dropped."""

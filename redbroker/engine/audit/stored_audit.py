@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Argument, Storage
 
 
-log = logging.getLogger("redbroker.engine.cluster.stored_audit")
+log = logging.getLogger(__name__)
 
 
 class Part(enum.StrEnum):

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.cluster.pressure")
+log = logging.getLogger(__name__)
 
 NORMAL = 0
 THROTTLING = 1

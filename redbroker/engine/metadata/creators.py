@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
 
 
-log = logging.getLogger("redbroker.engine.cluster.creators")
+log = logging.getLogger(__name__)
 
 COUNT_S = 10.0
 """How often the creators are counted while a list is full."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import ReplicaSource, Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.cluster.durability")
+log = logging.getLogger(__name__)
 
 MIN_INSYNC = "min.insync.replicas"
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.configs import Configs
     from redbroker.engine.storage import Storage
 
-log = logging.getLogger("redbroker.engine.cluster.own_rules")
+log = logging.getLogger(__name__)
 
 RENEW_S = 20.0
 EXPIRATION_MS = 60_000

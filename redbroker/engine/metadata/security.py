@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.cluster.security")
+log = logging.getLogger(__name__)
 
 ENTRIES_MAX = 100_000
 """Maximum number of users, of ACLs and of quotas."""

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Address, Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.cluster.topics")
+log = logging.getLogger(__name__)
 
 LOST_REFRESHES = 3
 """If Redis was emptied, new processes cannot begin until the old ones have not confirmed it for so many reloads."""

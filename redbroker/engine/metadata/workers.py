@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-log = logging.getLogger("redbroker.engine.cluster.workers")
+log = logging.getLogger(__name__)
 
 CLUSTER_ID = "cluster id"
 """Workers register it like a setting that must be the same in all of them."""

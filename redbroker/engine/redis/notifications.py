@@ -22,7 +22,7 @@ from redbroker.settings.config import Settings
 RETRY_FIRST_S = 0.02
 RETRY_LONGEST_S = 1.0
 
-log = logging.getLogger("redbroker.engine.redis.announcements")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 
 class RedisNotifications(Notifications):

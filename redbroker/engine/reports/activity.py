@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.storage import Storage
 
-log = logging.getLogger("redbroker.engine.shares.activity")
+log = logging.getLogger(__name__)
 
 Part = Literal["functions", "running", "errors", "limits", "expired"]
 """What a process of the queue may report."""

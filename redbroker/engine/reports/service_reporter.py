@@ -23,7 +23,7 @@ from redbroker.engine.reports.service_reports import (
     ServiceReport,
 )
 
-log = logging.getLogger("redbroker.engine.groups.service_reporter")
+log = logging.getLogger(__name__)
 
 FIRST_LOOK_S = 1.0
 """A program that ends sooner reports nothing, unless it has a `Run`."""

@@ -32,7 +32,7 @@ CLUSTER_SPECIFIC_PREFIXES = (
 LAST_COPIED_CONFIG = "mirror.configs"
 """The topic config that keeps what was copied last, so that a new mirror finds changes."""
 
-log = logging.getLogger("redbroker.operations.mirror.config_copy")
+log = logging.getLogger(__name__)
 
 
 class ConfigCopy:

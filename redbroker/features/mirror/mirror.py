@@ -53,7 +53,7 @@ TOPICS_AT_ONCE = 50
 SOURCE_CONFIG = "mirror.source"
 DELETED_TOPIC_ERRORS = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
 
-log = logging.getLogger("redbroker.operations.mirror.mirror")
+log = logging.getLogger(__name__)
 
 
 class _OtherMirror(NamedTuple):

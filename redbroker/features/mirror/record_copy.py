@@ -38,7 +38,7 @@ CREATED_AGAIN = (
     " and start again"
 )
 
-log = logging.getLogger("redbroker.operations.mirror.copies")
+log = logging.getLogger(__name__)
 
 
 class Copies:

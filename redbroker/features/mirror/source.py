@@ -26,7 +26,7 @@ PARTITION_EOF = -191
 AUTO_OFFSET_RESET = -140
 NO_LEADERS = -156
 
-log = logging.getLogger("redbroker.operations.mirror.source")
+log = logging.getLogger(__name__)
 
 
 class Polled(NamedTuple):

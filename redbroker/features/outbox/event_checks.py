@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.features.outbox.events import Event
 
-log = logging.getLogger("redbroker.app.outbox.relay")
+log = logging.getLogger(__name__)
 
 CHECKED_CONFIGS = ("cleanup.policy", "max.message.bytes")
 SCHEMA_ID_PREFIX = bytes(5)

@@ -27,7 +27,7 @@ from redbroker.wire.schema_ids import read_id_prefix
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
 
-log = logging.getLogger("redbroker.app.outbox.inbox")
+log = logging.getLogger(__name__)
 
 ROWS_MAX = 5_000
 EXPIRE_S = 60.0

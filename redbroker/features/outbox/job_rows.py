@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.features.jobs.storage.results import StoredJob
 
-log = logging.getLogger("redbroker.app.outbox.relay")
+log = logging.getLogger(__name__)
 
 DUPLICATE_MS = 86_400_000
 """The id of a duplicate leads to the first job for so long after that is due, plus the duration in `result=`. The end

@@ -13,7 +13,7 @@ from redbroker.features.outbox.database import Database
 from redbroker.features.outbox.dialects import is_of_django
 from redbroker.features.outbox.sqlalchemy_internals import call_before_commit
 
-log = logging.getLogger("redbroker.app.outbox.inbox")
+log = logging.getLogger(__name__)
 
 JOIN_MODE = "rollback_only"
 """With it, the session never commits its connection. That would store the inbox's row without the later events."""

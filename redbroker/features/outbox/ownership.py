@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.features.outbox.database import Statements
     from redbroker.features.outbox.events import Event
 
-log = logging.getLogger("redbroker.app.outbox.relay")
+log = logging.getLogger(__name__)
 
 CONFIRM_S = 5.0
 """How long a relay relies on what it has read about the cluster of its table."""

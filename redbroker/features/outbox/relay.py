@@ -40,7 +40,7 @@ from redbroker.features.outbox.wakeups import Wakeups, can_notify
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
 
-log = logging.getLogger("redbroker.app.outbox.relay")
+log = logging.getLogger(__name__)
 
 POLL_MS = 20
 """How often a relay that may sleep reads the table while it is awake."""

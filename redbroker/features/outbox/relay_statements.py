@@ -19,7 +19,7 @@ from redbroker.features.outbox.obstacles import has_spare_connection
 from redbroker.features.outbox.pool_priority import CLAIM, Claim, PoolPriority, install_priority
 from redbroker.features.outbox.sqlalchemy_internals import describe_sqlalchemy, get_pool_limit, is_unknown_pool
 
-log = logging.getLogger("redbroker.app.outbox.relay")
+log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 """How often the relay asks whether a connection is spare, while the pool is full."""

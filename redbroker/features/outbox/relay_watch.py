@@ -11,7 +11,7 @@ from redbroker.features.outbox.dialects import execute_in_driver
 from redbroker.features.outbox.table_schema import OUTBOX_TABLES, add_schema, get_translated_schema
 from redbroker.features.outbox.tenant_tables import SERVED_TABLES, Table
 
-log = logging.getLogger("redbroker.app.outbox.relay")
+log = logging.getLogger(__name__)
 
 CHECK_S = 60.0
 LISTED_S = 240.0

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
-log = logging.getLogger("redbroker.app.outbox.inbox")
+log = logging.getLogger(__name__)
 
 AfterStatement = Callable[[], None]
 BeforeStatement = Callable[[], AfterStatement | None]

@@ -21,7 +21,7 @@ from redbroker.features.outbox.sqlalchemy_internals import (
     raise_as_own_error,
 )
 
-log = logging.getLogger("redbroker.app.outbox.inbox")
+log = logging.getLogger(__name__)
 
 PLAIN_CURSOR_MODULES = ("psycopg", "django.db.backends.postgresql.base")
 """A cursor class from another module may have hooks."""

@@ -14,7 +14,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-log = logging.getLogger("redbroker.client.app.app")
+log = logging.getLogger(__name__)
 
 NOT_COMMITTED = (
     "An event for %r is lost, because its session ended without a commit after outbox.add. Fix: call outbox.add before"

@@ -22,7 +22,7 @@ from redbroker.features.outbox.obstacles import build_obstacle_query
 from redbroker.features.outbox.origins import lacks_origin
 from redbroker.features.outbox.prechecks import is_direct
 
-log = logging.getLogger("redbroker.app.outbox.relay")
+log = logging.getLogger(__name__)
 
 AWAKE_S = 0.2
 """How long the relay polls after its last work."""

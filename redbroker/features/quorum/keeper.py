@@ -21,7 +21,7 @@ from redbroker.features.quorum.shard_keeper import ShardKeeper
 from redbroker.features.quorum.voter_server import VoterServer
 from redbroker.features.quorum.won_term import VoterConnections, WonTerm, claim_term
 
-log = logging.getLogger("redbroker.engine.quorum.keeper")
+log = logging.getLogger(__name__)
 
 QUIET_MS = 1_200
 """Without a heartbeat for so long, another keeper may lead."""

@@ -39,7 +39,7 @@ from redbroker.features.quorum.creation import create
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker")
+log = logging.getLogger(__name__)
 
 HOST = "127.0.0.1"
 VOTER_COUNT = 3

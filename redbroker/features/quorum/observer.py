@@ -34,7 +34,7 @@ from redbroker.features.quorum.cluster_node import CLUSTER_CONFIG, ClusterNode, 
 from redbroker.features.quorum.redis.permissions import build_voter_check_requests
 from redbroker.features.quorum.rules.shard import Observation
 
-log = logging.getLogger("redbroker.engine.quorum.observer")
+log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 0.1
 RECENT_S = 0.3

@@ -43,7 +43,7 @@ STRANDED_SLOTS = (
     " {copy}; with Redis, move these ranges to {master} as docs/guides/grow-and-shrink.md shows"
 )
 
-log = logging.getLogger("redbroker.engine.quorum.keeper")
+log = logging.getLogger(__name__)
 
 
 class Fenced(Exception):

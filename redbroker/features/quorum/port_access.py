@@ -15,7 +15,7 @@ from redbroker.engine.storage import StorageError
 from redbroker.settings.config import SettingsError
 from redbroker.settings.pem import load_certificate_and_key
 
-log = logging.getLogger("redbroker.engine.quorum.port_access")
+log = logging.getLogger(__name__)
 
 
 class PortAccess:

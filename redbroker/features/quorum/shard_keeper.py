@@ -33,7 +33,7 @@ from redbroker.features.quorum.rules.shard import (
 from redbroker.features.quorum.rules.state import QuorumState, Shard
 from redbroker.features.quorum.won_term import WonTerm
 
-log = logging.getLogger("redbroker.engine.quorum.keeper")
+log = logging.getLogger(__name__)
 
 WATCHED_MAX = 32
 """Most replicas of a master that are observed as possible new copies."""

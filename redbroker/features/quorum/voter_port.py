@@ -14,7 +14,7 @@ from typing import Any
 from redbroker.base.ports import open_port
 from redbroker.features.quorum.port_access import PortAccess
 
-log = logging.getLogger("redbroker.engine.quorum.voter_port")
+log = logging.getLogger(__name__)
 
 ARGUMENTS_MAX = 8
 BYTES_MAX = 1_048_576
@@ -76,7 +76,7 @@ class VoterPort:
         address_infos = socket.getaddrinfo(host or "::", port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for *_, address in address_infos:
             try:
-                listening = open_port(str(address[0]), port, backlog=1_024, log=log)
+                listening = open_port(str(address[0]), port, backlog=1_024)
             except OSError as error:
                 if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and len(address_infos) > 1:
                     continue  # `localhost` has an IPv6 address also on machines without IPv6

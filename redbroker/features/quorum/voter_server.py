@@ -28,7 +28,7 @@ from redbroker.features.quorum.rules.voter import Entry, Rejected, Voter, comput
 from redbroker.features.quorum.voter_file import Member, VoterFile
 from redbroker.features.quorum.voter_port import CommandError
 
-log = logging.getLogger("redbroker.engine.quorum.voter_server")
+log = logging.getLogger(__name__)
 
 STEP_MAX = 10_000_000
 """A term or version may be so much higher than the last one. Otherwise one wrong command could use up all numbers."""

@@ -9,7 +9,7 @@ from typing import Any
 from redbroker.base.folded_log import Reminders
 from redbroker.features.schemas.avro_types import Type
 
-log = logging.getLogger("redbroker.schemas.avro_units")
+log = logging.getLogger(__name__)
 reminders = Reminders(log)
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

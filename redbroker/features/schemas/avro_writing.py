@@ -17,7 +17,7 @@ from redbroker.features.schemas.avro_types import Type, format_branch_name
 from redbroker.features.schemas.libraries import import_library
 from redbroker.features.schemas.named import Branch, Named, NamedFields, list_tags
 
-log = logging.getLogger("redbroker.schemas.avro_writing")
+log = logging.getLogger(__name__)
 reminders = Reminders(log)
 
 Prepare = Callable[[Any], Any]

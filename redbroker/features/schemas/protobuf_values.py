@@ -10,7 +10,7 @@ from typing import Any
 from redbroker.base.folded_log import Reminders
 from redbroker.features.schemas.libraries import import_library
 
-log = logging.getLogger("redbroker.schemas.protobuf_values")
+log = logging.getLogger(__name__)
 reminders = Reminders(log)
 
 TIMESTAMP = "google.protobuf.Timestamp"

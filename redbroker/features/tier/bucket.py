@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.wire.records import Buffer
 
 
-log = logging.getLogger("redbroker.engine.tier.bucket")
+log = logging.getLogger(__name__)
 
 TIMEOUT_S = 30.0
 """Each call ends within this time, retries included. An upload of 32 MiB needs 9 Mbit/s."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.stats import TierStats
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.tier.checking")
+log = logging.getLogger(__name__)
 
 PARTITIONS_AT_ONCE = 8
 OBJECTS_AT_ONCE = 4

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.bucket import Bucket
     from redbroker.features.tier.stats import TierStats
 
-log = logging.getLogger("redbroker.engine.tier.cleaning")
+log = logging.getLogger(__name__)
 
 CHECK_S = 60.0
 CHECKS_PER_S = 200

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.stats import TierStats
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.tier.copying")
+log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 CHECKS_PER_S = 200

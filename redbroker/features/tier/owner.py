@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.features.tier.bucket import Bucket
 
-log = logging.getLogger("redbroker.engine.tier.owner")
+log = logging.getLogger(__name__)
 
 CHECK_S = 60.0
 VALID_S = 3 * CHECK_S

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.stats import TierStats
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.tier.reading")
+log = logging.getLogger(__name__)
 
 AHEAD_BYTES = 8 * 1024 * 1024
 """How much is loaded ahead of each reader."""

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.reading import TierReader
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.tier.relay")
+log = logging.getLogger(__name__)
 
 ASK_AGAIN_S = 2.0
 WAIT_S = 30.0

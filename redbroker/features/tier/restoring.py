@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.bucket import Bucket
     from redbroker.features.tier.snapshots import Snapshots
 
-log = logging.getLogger("redbroker.engine.tier.restoring")
+log = logging.getLogger(__name__)
 
 NAMES_AT_ONCE = 1_000
 ATTEMPTS = 5

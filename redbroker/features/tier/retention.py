@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.storage import Storage
 
-log = logging.getLogger("redbroker.engine.janitor.retention")
+log = logging.getLogger(__name__)
 
 
 class TieredRetention:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.snapshots import Snapshots
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.tier.tier")
+log = logging.getLogger(__name__)
 
 
 class WorkerTier:

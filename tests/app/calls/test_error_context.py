@@ -300,7 +300,7 @@ async def test_on_failure_does_not_run_with_the_variables_of_hooks_that_have_end
 async def test_a_log_filter_that_fails_on_a_variable_of_the_call_stops_nothing(reports: Reports) -> None:
     app = RedBroker("embedded:")
     send = declare(app, "handler", in_thread)
-    logger = logging.getLogger("redbroker.client.app.copies")
+    logger = logging.getLogger("redbroker.app.calls.failed_records")
 
     def read_closed_session(record: logging.LogRecord) -> bool:
         return bool(decline_bob(REQUEST.get()))

@@ -75,7 +75,7 @@ async def test_the_advice_for_a_rename_repeats_nothing(url: str, caplog: pytest.
             raise RuntimeError(record.getMessage())
         return True
 
-    logger = logging.getLogger("redbroker.client.app.runner")
+    logger = logging.getLogger("redbroker.app.handlers.forgotten_rename")
     logger.addFilter(stop_at_the_warning)
     try:
         with pytest.raises(RuntimeError) as stop:

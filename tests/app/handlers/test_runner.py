@@ -386,7 +386,7 @@ async def test_no_exception_of_a_handler_stops_the_group(
         if text in ends:
             raise ends[text]
 
-    with caplog.at_level("INFO", "redbroker.client"):
+    with caplog.at_level("INFO", "redbroker"):
         async with app:
             for text in (*ends, "last"):
                 await app.send("work", text)

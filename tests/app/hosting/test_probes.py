@@ -347,7 +347,7 @@ def test_a_loopback_port_accepts_the_name_on_which_it_listens(monkeypatch: pytes
 
     listen_on_host = server.listen_on_host
     # This stands for a line in /etc/hosts.
-    monkeypatch.setattr(server, "listen_on_host", lambda host, port, log: listen_on_host("127.0.0.1", port, log))
+    monkeypatch.setattr(server, "listen_on_host", lambda host, port: listen_on_host("127.0.0.1", port))
     port = free_port()
     statuses = []
     with server.HttpThread("Billing.test", port, respond):

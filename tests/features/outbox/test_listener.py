@@ -57,7 +57,7 @@ def postgres() -> Iterator[Postgres]:
 
 @pytest.fixture(autouse=True)
 def without_slow_timers(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "redbroker.app.outbox.relay")
+    caplog.set_level(logging.INFO, "redbroker.features.outbox")
     monkeypatch.setattr(relay, "LOOK_S", 3_600)
     monkeypatch.setattr(wakeups, "ARRIVAL_S", 3_600)
     for name in ("AWAKE_S", "CHECK_S", "STANDBY_S", "RECONNECT_S"):

@@ -32,7 +32,7 @@ SLEEPERS = f"SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'Ex
 
 @pytest.fixture
 def watch(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> RelayWatch:
-    caplog.set_level(logging.INFO, "redbroker.app.outbox.relay")
+    caplog.set_level(logging.INFO, "redbroker.features.outbox")
     monkeypatch.setattr(wakeups, "AWAKE_S", 0.03)
     monkeypatch.setattr(wakeups, "RECONNECT_S", 0.03)
     monkeypatch.setattr(wakeups, "STANDBY_S", 0.03)

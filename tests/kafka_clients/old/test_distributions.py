@@ -98,7 +98,7 @@ def find_advice(caplog: pytest.LogCaptureFixture) -> str:
     [warning] = [
         record.getMessage()
         for record in caplog.records
-        if record.name == "redbroker.broker.connection" and record.levelno == logging.WARNING
+        if record.name == "redbroker.broker.request_context" and record.levelno == logging.WARNING
     ]
     return warning
 

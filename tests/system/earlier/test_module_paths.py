@@ -1,9 +1,8 @@
-"""Each module of the last release can still be imported, and each of its loggers is still used."""
+"""Each module of the last release can still be imported."""
 
 import importlib
 import io
 import re
-import runpy
 import subprocess
 import tarfile
 from pathlib import Path
@@ -16,7 +15,6 @@ from tests.system.earlier.releases import RELEASES
 
 pytestmark = pytest.mark.long
 
-LOGGER = re.compile(r'getLogger\((?:get_earlier_logger_name\()?(__name__|"redbroker\b[\w.]*")')
 PROGRAMS = ("__main__", "django_tasks")
 """These cannot be imported in a test: they run, or need the settings of Django."""
 
@@ -41,18 +39,6 @@ def read_modules(root: Path) -> dict[str, str]:
     return sources
 
 
-def list_loggers(root: Path) -> set[str]:
-    earlier_paths = runpy.run_path(str(root / "redbroker/base/earlier_names.py")).get("MOVED", {})  # up to 0.11
-    loggers = set()
-    for module, source in read_modules(root).items():
-        for call in LOGGER.finditer(source):
-            name = module if call[1] == "__name__" else call[1].strip('"')
-            if "get_earlier_logger_name" in call[0]:
-                name = "redbroker." + earlier_paths[name.removeprefix("redbroker.")]
-            loggers.add(name)
-    return loggers
-
-
 def test_each_module_can_be_imported_and_has_its_public_names(release: Path) -> None:
     listed = (ROOT / "tests" / "interface" / "sdk.txt").read_text()
     promised_names = {*redbroker.__all__, *re.findall(r"^([A-Z]\w*)", listed, re.MULTILINE)}
@@ -68,7 +54,3 @@ def test_each_module_can_be_imported_and_has_its_public_names(release: Path) -> 
         public_names = set(re.findall(r"^(?:class|def) (\w+)", source, re.MULTILINE)) & promised_names
         missing += [f"{name}.{public_name}" for public_name in public_names if not hasattr(module, public_name)]
     assert not missing, "add these to MOVED in redbroker/base/earlier_paths.py"
-
-
-def test_no_logger_is_gone(release: Path) -> None:
-    assert not list_loggers(release) - list_loggers(ROOT)

@@ -23,7 +23,7 @@ from redbroker.base.ports import listen_on_host
 from redbroker.security.addresses import PROBES, explain_refused_host, is_loopback
 from redbroker.settings.config import SettingsError
 
-log = logging.getLogger("redbroker.client.app.probes.server")
+log = logging.getLogger(__name__)
 
 CONNECTION_S_MAX = 10.0
 CONNECTIONS_MAX = 64
@@ -136,7 +136,7 @@ def encode_response(http: h11.Connection, request: h11.Request, response: Respon
 def open_listening_socket(host: str, port: int) -> socket.socket:
     """Return a non-blocking socket that listens on the first address of a host. Raises `SettingsError` if it cannot."""
     try:
-        listener = listen_on_host(host, port, log)
+        listener = listen_on_host(host, port)
     except (OSError, UnicodeError) as error:
         in_use = getattr(error, "errno", None) == errno.EADDRINUSE
         problem = f"Port {port} of {host} is in use" if in_use else f"Port {port} of {host} cannot be opened: {error}"

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from jwt.algorithms import AllowedPublicKeys
 
 
-log = logging.getLogger("redbroker.broker.sasl.jwks")
+log = logging.getLogger(__name__)
 
 
 BYTES_MAX = 1_048_576

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-log = logging.getLogger("redbroker.broker.sasl.oauthbearer")
+log = logging.getLogger(__name__)
 
 ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
 MESSAGE_BYTES_MAX = 16_384

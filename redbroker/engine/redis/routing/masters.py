@@ -24,7 +24,7 @@ IDLE_SILENCE_S = 25.0
 IDLE_SILENCE_SEVERAL_S = 50.0
 """Several masters mean more connections, and no such proxy. Gateways wait for a minute or more."""
 
-log = logging.getLogger("redbroker.engine.redis.storage")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 
 class Masters:

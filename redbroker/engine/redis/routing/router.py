@@ -39,7 +39,7 @@ OPEN_SLOT = (
     " `redbroker doctor`: it prints the commands that end it. Do not use --cluster fix, which can lose records."
 )
 
-log = logging.getLogger("redbroker.engine.redis.storage")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 
 class CommandRouter:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import QueueStore, Share
 
 
-log = logging.getLogger("redbroker.client.app.queues.dead_jobs")
+log = logging.getLogger(__name__)
 
 
 class DeadJobs:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.sets.keeper import SetKeeper
     from redbroker.features.jobs.storage.store import QueueStore
 
-log = logging.getLogger("redbroker.client.app.queues.job_processor")
+log = logging.getLogger(__name__)
 
 FinalState = Literal["succeeded", "failed", "expired", "cancelled"]
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.worker import Worker
     from redbroker.features.jobs.storage.store import QueueStore
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 
 class JobExecutor:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.locked_partition import LockedJob
     from redbroker.features.jobs.app.sets.keeper import SetKeeper
 
-log = logging.getLogger("redbroker.client.app.queues.job_processor")
+log = logging.getLogger(__name__)
 
 TIMEOUT_S = 60.0
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.reporter import Reporter
     from redbroker.features.jobs.storage.store import OnDead, QueueStore
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 SOON_S = 0.1
 """The prefetched jobs should all start within this time."""

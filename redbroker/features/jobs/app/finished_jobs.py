@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import QueueStore
 
 
-log = logging.getLogger("redbroker.client.app.queues.finished_jobs")
+log = logging.getLogger(__name__)
 
 INTERVAL_S_MIN = 60.0
 

@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import QueueStore
 
 
-log = logging.getLogger("redbroker.client.app.queues.job_processor")
+log = logging.getLogger(__name__)
 
 DEPLOY_MS = 3_600_000
 """For so long, a job waits for a process that knows its function and arguments. Then it fails."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import Share
 
 
-log = logging.getLogger("redbroker.client.app.queues.locked_partition")
+log = logging.getLogger(__name__)
 
 SEND_INTERVAL_S = 0.005
 """Time between the beginnings of two calls, so that under load each one is for many jobs."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.storage.store import Share
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 RENEWALS_PER_LOCK = 3
 RENEWALS_PER_LOCK_AFTER_ERROR = 20

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import QueueStore, Wait
 
 
-log = logging.getLogger("redbroker.client.app.queues.membership")
+log = logging.getLogger(__name__)
 
 RETRY_S = 0.1
 RETRY_S_MAX = 5.0

@@ -84,7 +84,7 @@ else:
     new_jobs = LateModule("redbroker.features.jobs.app.sets.new_jobs")
 
 
-log = logging.getLogger("redbroker.client.app.queues.queue")
+log = logging.getLogger(__name__)
 
 
 DEFAULT_TIMEOUT = "10s"

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.locked_partition import LockedJob
     from redbroker.features.jobs.storage.store import QueueStore
 
-log = logging.getLogger("redbroker.app.jobs.reporter")
+log = logging.getLogger(__name__)
 
 REPORT_INTERVAL_S = 2.0
 """How often changes are stored."""

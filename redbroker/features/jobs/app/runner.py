@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.worker import Worker
 
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 LAST_CALLS_S = 5.0
 """Time limit for the last calls at a stop. If they fail, the locks end by themselves."""

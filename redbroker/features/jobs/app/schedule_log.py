@@ -12,7 +12,7 @@ from redbroker.settings.config import NotGiven
 if TYPE_CHECKING:
     from redbroker.base.durations import Duration
 
-log = logging.getLogger("redbroker.client.app.queues.scheduler")
+log = logging.getLogger(__name__)
 
 DEFAULT_ZONE = NotGiven("UTC")
 SAMPLES = 24

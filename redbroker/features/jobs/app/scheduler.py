@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import QueueStore
 
 
-log = logging.getLogger("redbroker.client.app.queues.scheduler")
+log = logging.getLogger(__name__)
 
 RETRY_S = 1.0
 DUE_AGAIN_DELAY_MS = 1_000

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 __all__ = ["BlockingSentJob", "JobStatus", "SentJob"]
 
-log = logging.getLogger("redbroker.client.app.queues.sent_job")
+log = logging.getLogger(__name__)
 
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired"]
 WAIT_RUNS_NO_JOB = (

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 __all__ = ["WaitingJobs"]
 
-log = logging.getLogger("redbroker.client.app.queues.waiting_jobs")
+log = logging.getLogger(__name__)
 
 
 class NewJob(NamedTuple):

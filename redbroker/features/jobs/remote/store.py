@@ -99,7 +99,7 @@ class RemoteStore:
         self._brokers = calls.brokers
         self._log = log
         self._timeout_s = timeout_s
-        self._copies_log = RateLimitedLog(logging.getLogger("redbroker.remote.queues.store"))
+        self._copies_log = RateLimitedLog(logging.getLogger(__name__))
 
     create = forward_to_worker(Calls.create)
     add = forward_to_worker(Calls.add)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger("redbroker.jobs.activity")
+log = logging.getLogger(__name__)
 
 FUNCTIONS_MAX = 2_000
 PERIOD_MS = 300_000

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import SharePartition
 
-log = logging.getLogger("redbroker.jobs.emptying")
+log = logging.getLogger(__name__)
 
 CHUNK_OFFSETS = 2_000
 LIMITS = ShareLimits(attempts_max=2**31, in_flight_max=2**31, dead_letters=True)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.shares import SharePartition, Shares
     from redbroker.settings.config import Settings
 
-logger = logging.getLogger("redbroker.engine.janitor.finished")
+logger = logging.getLogger(__name__)
 
 GAIN_IF_FULL = 20
 """While memory is full, a compaction must delete so many jobs for each one that it copies: 5 % are still free."""

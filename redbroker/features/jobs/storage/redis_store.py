@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.results import MayRun, Results, StoredJob
     from redbroker.features.jobs.storage.store import Ending, FirstState, HeldLimit, OnDead, Wait, WaitingJob
 
-log = logging.getLogger("redbroker.client.app.queues.scheduler")
+log = logging.getLogger(__name__)
 
 SCHEDULES_POLL_S = 60.0
 """How often schedules are read without a notification, because pub/sub may lose messages."""

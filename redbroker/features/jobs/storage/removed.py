@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger("redbroker.jobs.removed")
+log = logging.getLogger(__name__)
 
 STATES_STAY_MESSAGE = "%s:%d: the states of removed jobs stay until they expire: %s"
 READ_BYTES = 1 << 18

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.deliveries import Deliveries
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.engine.shares.results")
+log = logging.getLogger(__name__)
 
 UNFINISHED_MS = 30 * 86_400_000
 """How long it keeps the state of a job that could start, but does not. Some jobs end without a result."""

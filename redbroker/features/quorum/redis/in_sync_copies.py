@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 STOPPED_S = 4.0
 """Usually the voters remove a missing copy earlier, and writes continue."""
 
-log = logging.getLogger("redbroker.engine.redis.in_sync_copies")
+log = logging.getLogger(__name__)
 
 
 class InSyncCopies:

@@ -10,7 +10,7 @@ from typing import Any, SupportsFloat
 from redbroker.base.differences import Difference, describe_difference, iter_differences
 from redbroker.base.folded_log import Reminders
 
-log = logging.getLogger("redbroker.client.app.topic_schema")
+log = logging.getLogger(__name__)
 
 PLAIN_STRUCTS_FIX = "for a plain dict or list as Struct or ListValue, use Protobuf(…, plain_structs=True)"
 

@@ -31,7 +31,7 @@ from redbroker.features.schemas.registry import Registry, RejectedError, Unavail
 from redbroker.features.schemas.schema import Reader, Schema
 from redbroker.wire.schema_ids import prepend_header_id, read_id_prefix
 
-log = logging.getLogger("redbroker.client.app.topic_schema")
+log = logging.getLogger(__name__)
 
 BACKOFF_S = 0.1
 BACKOFF_S_MAX = 5.0

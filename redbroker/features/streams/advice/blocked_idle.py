@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.advice.task import BatchReport
 
 ONLY_FAILING_RECORDS = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "For {seconds:.0f} s, partition {partition} of {topic} has got only records that fail. They move no time,"
     " and idle= does not either while they come, so windows and timers wait.",
     fix="correct these records, or their producer.",

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.nodes import Subtopology
 
 COMPACTED_ROWS = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "{lookup} joins records that are older than the last compaction of {topic}, so they may miss the row of"
     " their time.",
     fix="for later replays, raise min.compaction.lag.ms of that topic",

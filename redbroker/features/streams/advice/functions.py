@@ -8,48 +8,48 @@ from typing import Any
 from redbroker.base.advice import Advice
 
 CHANGED_WITHOUT_RETURN = Advice(
-    "redbroker.streams.functions",
+    __name__,
     "{function} has changed the value of {key!r} and returned None.",
     fix="return the value.",
 )
 ON_TIMER_NEVER_RUNS = Advice(
-    "redbroker.streams.functions",
+    __name__,
     "on_timer={function} is async or has a yield, so its code never runs.",
     fix="use a plain function, and ctx.forward",
 )
 ASYNC_RESULT = Advice(
-    "redbroker.streams.values.first_result",
+    __name__,
     "{function} returned an async object, which this operation does not await.",
     fix="call async functions in map_async",
 )
 GENERATOR_RESULT = Advice(
-    "redbroker.streams.values.first_result",
+    __name__,
     "{function} returned a generator, which this operation does not run.",
     fix="return one value, or use flat_map",
 )
 TIMER_IN_1970 = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "{operation} sets a timer to {due_ms}, a time in 1970, so it is due at once.",
     fix="for a duration, pass ctx.{now} + {due_ms}",
 )
 CANNOT_TAKE_NONE = Advice(
-    "redbroker.streams.tombstones",
+    __name__,
     "The function of {operation} cannot take None, so records without a value are dropped and counted there.",
     fix="if they matter, handle None in the function; if not, filter them out before it.",
 )
 NO_ON_TIMER = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "{operation} has a timer, but has no on_timer, so nothing happens when it is due.",
     fix="process(…, on_timer=…)",
 )
 WINDOWS_SKIP_NONE = Advice(
-    "redbroker.streams.operators.window_tombstones",
+    __name__,
     "The windows of {operation} skip records without a value, and count them as dropped.",
     fix="if they matter, give them a value with map(), or use a function whose value is annotated as `X | None`;"
     " if not, filter them out before it.",
 )
 WINDOWS_PASS_NONE = Advice(
-    "redbroker.streams.operators.window_tombstones",
+    __name__,
     "The windows of {operation} pass records without a value to their function, although other aggregations skip them.",
     fix="to keep that, annotate the function's value as `X | None`; to skip them, annotate it as `X`, or filter"
     " them out.",

@@ -20,33 +20,32 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.nodes import Node
     from redbroker.features.streams.plan.plan import Plan
 
-LOGGER = "redbroker.client.app.streams"
 
 TABLE_OF_DELAYED_RESULTS = Advice(
-    LOGGER,
+    __name__,
     "The table of {lookup} is made of results that come after their time. A record sees those that have come,"
     " and in a replay perhaps later ones.",
     fix="join the results as a stream, with before=, after= and grace=",
 )
 DELAYED_RECORDS_MEET_WINDOWS = Advice(
-    LOGGER,
+    __name__,
     "The records of {lookup} come after their time, and get windows as they are then, or none that has closed.",
     fix="add final() to these windows, and join their results as a stream, with within=",
 )
 JOINED_BEFORE_OWN_CHANGE = Advice(
-    LOGGER,
+    __name__,
     "The records of {lookup} also change its table, and are joined before they do, because their operations are"
     " declared first.",
     fix="to see the change, declare the table first. For the previous value, use process()",
 )
 ARRIVES_TWICE = Advice(
-    LOGGER,
+    __name__,
     "The records of {lookup} also change its table, but through another internal topic. If records of a key"
     " have the same time, one can see the changes of later ones.",
     fix="call repartition() once, after the key is set, and use that stream for both the table and the join",
 )
 ROWS_OUTLIVE_WINDOWS = Advice(
-    LOGGER,
+    __name__,
     "{join} joins the windows of {windows} with rows that can change after these windows are deleted. Its"
     " results then lack the window.",
     fix="join a copy that is kept, as in windows.to_stream().to_table()",

@@ -20,13 +20,13 @@ KEYS_MAX = 1_000
 """So many keys of one internal topic are compared with later ones."""
 
 EQUAL_KEYS_DIFFER = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "Keys in {topic} are equal in Python, but encoded differently, like 10 and 10.0, or one moment in two"
     " time zones. They are separate keys in groups and joins.",
     fix="return one form, with int(), Decimal.normalize() or astimezone(UTC).",
 )
 KEY_FORMS_DIFFER = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "on= of {join} returns {on_form}, but a key of the other table is {table_form}. Such keys are never"
     " equal, so the join misses rows.",
     fix="return the table's type from on=, and the fields of a dict in the table's order.",

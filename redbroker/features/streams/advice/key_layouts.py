@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.nodes import Node, Source, Subtopology
 
 KEY_LAYOUTS_DIFFER = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "{left} and {right} write their keys differently, with spaces or in another field order, so their join"
     " misses records.",
     fix="declare one dataclass as key= of both, call .repartition() on the streams, read tables as"

@@ -29,21 +29,21 @@ MISSED = (
 )
 JOIN_AS_STREAM = "join the results that make the table as a stream, with before=, after= and grace="
 MISSED_ROW_OF_TOPIC = Advice(
-    "redbroker.streams.counts",
+    __name__,
     MISSED,
     fix="let records wait for changes, with history= of the table (and no ttl=) and grace= of the join. To add"
     " history=, reset the app.",
     needs_reset=True,
 )
-MISSED_DELAYED_RESULT = Advice("redbroker.streams.counts", MISSED, fix=JOIN_AS_STREAM + ".")
+MISSED_DELAYED_RESULT = Advice(__name__, MISSED, fix=JOIN_AS_STREAM + ".")
 MISSED_HELD_RESULT = Advice(
-    "redbroker.streams.counts",
+    __name__,
     MISSED,
     fix=JOIN_AS_STREAM + ". If a partition without records has held the change back, RedBroker(…, strict_order=True)"
     " helps.",
 )
 MISSED_OTHER_RESULT = Advice(
-    "redbroker.streams.counts",
+    __name__,
     MISSED,
     fix="write the records that make the table in the order of time, and before those of the stream.",
 )
@@ -54,13 +54,13 @@ MISSED_BY_TABLE_INPUT = {
     "other": MISSED_OTHER_RESULT,
 }
 ROW_DELETED_LATER = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "A record with the time {time} got no row in {lookup}, but its row can have been deleted after that time.",
     fix="keep earlier rows, with app.table(…, history=…) and without ttl=. To add history=, reset the app.",
     needs_reset=True,
 )
 WINDOW_NOT_KEPT = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "A record with the time {time} got no row in {lookup}, because its window has closed.",
     fix="keep closed windows for longer, with retention=.",
 )

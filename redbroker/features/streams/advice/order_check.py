@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.state.records import Records
 
 OUT_OF_ORDER = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "A record with the time {time} reached {operation} out of order, which can change its results. Such"
     " records are processed, and counted as out_of_order.",
     fix="if a partition without records has held it back, and the order matters, use RedBroker(…,"
@@ -30,7 +30,7 @@ OUT_OF_ORDER = Advice(
     " is behind, or the record was held back before you set the option.",
 )
 EXPIRED_ON_ARRIVAL = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "A record with the time {time} is behind the stream time by more than the ttl of {operation}, so its key"
     " can expire at once. Such records are counted as out_of_order.",
     fix="choose a ttl that is longer than your slowest producer is behind.",

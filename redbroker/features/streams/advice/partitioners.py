@@ -34,7 +34,7 @@ SAMPLE_STEP = 61
 """Of each topic, so many keys are checked after a start, and then one of `SAMPLE_STEP`."""
 
 KEY_IN_OTHER_PARTITION = Advice(
-    "redbroker.streams.tasks.partitioners",
+    __name__,
     "The key of {record} belongs to partition {partition} for the partitioner {partitioner}, so joins and"
     " stores can miss its other records. {cause}",
     fix="call .repartition() on the streams, read tables as app.stream(…).repartition().to_table(), and reset the"

@@ -17,30 +17,29 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.nodes import Node
     from redbroker.features.streams.plan.plan import Plan
 
-LOGGER = "redbroker.client.app.streams"
 
 UNCUT_CYCLE = Advice(
-    LOGGER,
+    __name__,
     "In a replay, records of {topics} can be processed after later ones, so results can differ. Lag has the"
     " same effect. The stored state keeps the join or merge {joins} in a task that cannot wait for them.",
     fix="`redbroker streams reset {application}`.",
     needs_reset=True,
 )
 READS_OWN_TOPIC = Advice(
-    LOGGER,
+    __name__,
     "The app writes {topic} and reads it again, but waits only for the senders of internal topics. So its"
     " records can be processed after later ones, and results can differ.",
     fix="go on with the stream itself, as in stream.to_table() or stream.repartition(), and reset the app.",
     needs_reset=True,
 )
 EXPIRED_ROWS_ARE_SEEN = Advice(
-    LOGGER,
+    __name__,
     "{topic} has changes of rows with a ttl, which expire by the time of their own partition. While that gets"
     " no records, later operations still see its expired rows.",
     fix="RedBroker(…, strict_order=True)",
 )
 ORDER_IS_LOST = Advice(
-    LOGGER,
+    __name__,
     "{operation} depends on the order of its records, but some come after later ones: a merge or join before it"
     " passes on delayed results and others.",
     fix="if the order matters, use an aggregate that does not depend on it: a window in place of timers or ttl, and"

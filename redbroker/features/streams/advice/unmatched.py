@@ -19,13 +19,13 @@ UNRELATED_MIN = 100
 """If so many records of an inner join have found no row, and none has found one, that is a cause in itself."""
 
 EMPTY_TABLE = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "{count} records found no row in {join} and were dropped, because its table is empty: {topics} has no records.",
     fix="check the name of the topic, and load the table before you send the records.",
     leaves_past=True,
 )
 ROWS_ARE_LATER = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "{count} records found no row in {join}, because they are older than all rows of its table. One has the time"
     " {time}, and the first row {row_time}.",
     fix="send each row with the time from which it is valid. If the current rows are valid for all records, read the"
@@ -34,14 +34,14 @@ ROWS_ARE_LATER = Advice(
     leaves_past=True,
 )
 KEYS_ENCODED_DIFFERENTLY = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "{count} records found no row in {join}, because their keys are {form}, and those of its table are {row_form}.",
     fix="give the records keys in the table's form, with select_key(…) before the join, and reset the app.",
     needs_reset=True,
     leaves_past=True,
 )
 KEYS_UNRELATED = Advice(
-    "redbroker.streams.counts",
+    __name__,
     "All {count} records of {join} were dropped, because its table has no row with their keys.",
     fix="give the records the keys of their rows, with select_key(…) before the join, and reset the app. If it is"
     ' right that they have no row, use how="left" and filter the results.',

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.plan import Plan
 
 
-log = logging.getLogger("redbroker.client.app.stream_failures")
+log = logging.getLogger(__name__)
 
 
 def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) -> OnFailure:

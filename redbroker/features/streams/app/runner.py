@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.run.tasks.commits import Position
 
 
-log = logging.getLogger("redbroker.client.app.streams")
+log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 COMMIT_S = 1.0

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
 
 
-log = logging.getLogger("redbroker.streams.continuation")
+log = logging.getLogger(__name__)
 
 
 async def create_joined_topics(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:

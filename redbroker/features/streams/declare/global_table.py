@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.storage.keys import TaskKeys
 
 
-log = logging.getLogger("redbroker.streams.global_table")
+log = logging.getLogger(__name__)
 
 POLL_MIN_S = 0.002
 POLL_MAX_S = 0.05

@@ -47,7 +47,7 @@ END_OF_TIME_MS = 1 << 62
 KINDS = ("values", "states", "windows", "key-windows")
 
 STORE_NOT_WRITTEN = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "The latest deployment of {application} does not write the store {store!r}, so queries get old values or none.",
     fix="query a store that it writes, or deploy a version that has this one",
 )

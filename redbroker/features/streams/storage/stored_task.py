@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.storage.keys import TaskKeys
 
 
-log = logging.getLogger("redbroker.engine.streams.stored_task")
+log = logging.getLogger(__name__)
 
 ARGUMENTS_MAX = 4_000
 """Arguments of one command in a script. Lua can pass about 8,000."""

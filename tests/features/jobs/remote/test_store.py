@@ -190,7 +190,7 @@ async def test_an_app_warns_of_a_record_with_the_id_of_a_succeeded_job(
         await job.result()
         await service.queue.sender.store("numbers", b"%d" % number, None, [("job-id", job.id), ("job-result", "")])
         await until(lambda: len(service.ended) == 2)
-    logger = "redbroker.remote.queues.store" if through_worker else "redbroker.engine.shares.results"
+    logger = "redbroker.features.jobs.remote.store" if through_worker else "redbroker.features.jobs.storage.results"
     warnings = [record.getMessage() for record in caplog.records if record.name == logger]
     assert warnings == [f"numbers:0:1 stores no status or result, because its id {job.id} belongs to another record."]
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.worker import Worker
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 5.0
 

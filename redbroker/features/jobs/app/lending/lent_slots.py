@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.result_waits import WaitEvent
     from redbroker.features.jobs.app.worker import Worker
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 
 NESTED_JOBS_MAX = 1_000

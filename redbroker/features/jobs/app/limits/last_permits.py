@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.store import QueueStore
     from redbroker.settings.config import Settings
 
-log = logging.getLogger("redbroker.client.app.limits")
+log = logging.getLogger(__name__)
 
 LEASE_MS = 4_000
 RENEW_S = 0.3

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.storage.store import HeldLimit, QueueStore
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 POLL_S = 0.5
 """How often a process asks whether others have given permits back, while it waits for one."""

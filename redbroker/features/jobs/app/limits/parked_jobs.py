@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.storage.store import QueueStore
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 
 CALLS_PER_LOCK = 6

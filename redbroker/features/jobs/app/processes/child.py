@@ -25,7 +25,7 @@ from redbroker.features.jobs.app.processes.template import Template, TemplateErr
 from redbroker.features.jobs.app.processes.variables import Changes
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT
 
-log = logging.getLogger("redbroker.client.app.processes.child")
+log = logging.getLogger(__name__)
 
 START_S = 600.0
 """Time limit for the hooks at the start of a child. They may load a large model."""

@@ -27,7 +27,7 @@ from redbroker.features.jobs.app.processes.soft_limit import SOFT_LIMIT, SoftLim
 from redbroker.features.jobs.app.processes.variables import REPORT_FAILURE_CHANGES
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT
 
-log = logging.getLogger("redbroker.client.app.processes.child_loop")
+log = logging.getLogger(__name__)
 
 Around = Callable[[], AbstractContextManager[Any]]
 GROWTH_BYTES = 256 << 20

@@ -18,7 +18,7 @@ from typing import Any
 
 from redbroker.base.python_internals import get_thread_frame
 
-log = logging.getLogger("redbroker.client.app.processes.child")
+log = logging.getLogger(__name__)
 
 DATABASE_MODULES = ("psycopg.", "sqlalchemy.", "django.db.backends.", "django.db.transaction", "django.db.utils")
 """psycopg2 is missing: it is written in C, so without a library above it, the function would get its error first."""

@@ -18,7 +18,7 @@ from redbroker.base.folded_log import Reminders
 from redbroker.features.jobs.app.processes.failures import pickle_if_small, unpickle_without_imports
 from redbroker.features.jobs.app.processes.logs import to_json_types
 
-log = logging.getLogger("redbroker.app.calls.processes.variables")
+log = logging.getLogger(__name__)
 reminders = Reminders(log)
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.storage.job_sets import MemberStatus, Selection, StoredSet
     from redbroker.features.jobs.storage.store import QueueStore
 
-log = logging.getLogger("redbroker.client.app.queues.runner")
+log = logging.getLogger(__name__)
 
 FIRST_MEMBERS = 10
 """A check looks at so many unfinished members. If none has ended unnoticed, the set must wait for them in any case."""

@@ -23,7 +23,7 @@ from redbroker.features.jobs.storage.job_sets import DISCARD, SETS_PARTITION
 if TYPE_CHECKING:
     from redbroker.features.jobs.app.sets.new_jobs import NewSetJob
 
-log = logging.getLogger("redbroker.client.app.queues.queue")
+log = logging.getLogger(__name__)
 
 DISCARD_TIMEOUT_S = 1.0
 IN_TRANSACTION = (

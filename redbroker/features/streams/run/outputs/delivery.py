@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger("redbroker.streams.delivery")
+log = logging.getLogger(__name__)
 
 SEQUENCE_MODULUS = 1 << 31
 """Sequences have 31 bits, and 0 follows the greatest."""

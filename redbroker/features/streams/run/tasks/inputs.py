@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.state.stream_time import StreamTime
 
 
-log = logging.getLogger("redbroker.streams.inputs")
+log = logging.getLogger(__name__)
 
 LIVE_MS = 1_000
 """Records that are not older than this are live."""

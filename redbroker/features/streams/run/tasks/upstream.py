@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.run.tasks.task import Task
 
 
-log = logging.getLogger("redbroker.streams.upstream")
+log = logging.getLogger(__name__)
 
 
 class Upstream:

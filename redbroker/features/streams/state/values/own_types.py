@@ -68,12 +68,12 @@ NOT_A_KEY = "cannot be a key. Fix: return text or a number. For several values: 
 decode_json = JSON.decode
 
 TYPE_NOT_RESTORED = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "{name} is stored as its value, and does not come back.",
     fix="name it in the function that returns it.",
 )
 TYPE_NOT_KNOWN = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "A stored {name} is read as its value, because the app does not know this type any more.",
 )
 

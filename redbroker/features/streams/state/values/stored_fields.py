@@ -16,7 +16,7 @@ from redbroker.client.values.serdes import Serde
 from redbroker.features.streams.storage.stored_task import StateError
 
 DROPPED_FIELD = Advice(
-    "redbroker.streams.continuation",
+    __name__,
     "A stored {name} has the field {field!r}, which its class lacks. It is dropped.",
 )
 
