@@ -30,6 +30,10 @@ OLDEST_VERSIONS = {"metadata": 10, "find_coordinator": 4, "offset_fetch": 8, "co
 """The oldest usable version of these APIs. Earlier versions lack fields that the callers need."""
 OWN_KEYS = 21_058
 """APIs from this key on are not Kafka's."""
+OLDEST_WORKER = "0.12"
+"""The oldest version of workers that this version can use."""
+OLDEST_WORKER_LAST_KEY = 21_076
+"""The highest API key of `OLDEST_WORKER`. Workers do not send their version, but older ones have only lower keys."""
 TIMEOUT_CHECK_S = 0.5
 """While requests are in flight, their time limit is checked at this interval."""
 CONNECTION_ERRORS = (OSError, EOFError, MalformedMessage, IndexError)
@@ -39,6 +43,11 @@ CONNECTION_ERRORS = (OSError, EOFError, MalformedMessage, IndexError)
 def has_own_apis(versions: Mapping[int, int]) -> bool:
     """Return whether a server with these versions, by API key, has an API that only RedBroker's workers have."""
     return max(versions, default=0) >= OWN_KEYS
+
+
+def is_outdated_worker(versions: Mapping[int, int]) -> bool:
+    """Return whether a server with these versions, by API key, is a worker that is older than `OLDEST_WORKER`."""
+    return has_own_apis(versions) and max(versions) < OLDEST_WORKER_LAST_KEY
 
 
 class InFlight(NamedTuple):
@@ -102,12 +111,10 @@ class Channel(asyncio.BufferedProtocol):
             return self._send(api, version, fields, limit_s)
         if api.key < OWN_KEYS:
             reason = "it is older than Apache Kafka 4. fix: update it"
-        elif has_own_apis(self.versions):
-            reason = "it is older than this command or service. fix: update the workers, or connect to Redis"
         else:
             reason = (
-                "it is Apache Kafka, or another server that is no worker of RedBroker 0.5 or later. This command or"
-                " feature needs RedBroker. fix: use Kafka's own tools, or connect to RedBroker's workers or to Redis"
+                "it is Apache Kafka, or another server that is no worker of RedBroker. This command or feature needs"
+                " RedBroker. fix: use Kafka's own tools, or connect to RedBroker's workers or to Redis"
             )
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"The server does not have the API {api.name}, so {reason}")
 

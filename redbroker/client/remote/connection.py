@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.version import VERSION
-from redbroker.client.remote.channel import CONNECTION_ERRORS, Channel
+from redbroker.client.remote.channel import CONNECTION_ERRORS, OLDEST_WORKER, Channel, is_outdated_worker
 from redbroker.client.remote.login import log_in
 
 if TYPE_CHECKING:
@@ -55,8 +55,8 @@ class BrokerConnection:
     async def ask(self, name: str, limit_s: float, fields: Mapping[str, Any]) -> Any:
         """Send a request of the API `name`, after connecting if that is needed, and return the response.
 
-        Raises NETWORK_EXCEPTION if the connection breaks or the broker is silent for `limit_s`, and the error of a
-        rejected login.
+        Raises NETWORK_EXCEPTION if the connection breaks or the broker is silent for `limit_s`, the error of a
+        rejected login, and UNSUPPORTED_VERSION for a worker that is too old.
         """
         self._unsent_requests += 1
         self.last_used_s = time.monotonic()
@@ -112,6 +112,7 @@ class BrokerConnection:
                     if self._is_closed:
                         raise EOFError
                     await channel.load_api_versions(VERSION)
+                self._refuse_outdated_worker(channel)
             await self._log_in(channel, password)
         except (*CONNECTION_ERRORS, KafkaError) as error:
             failure = self._record_failure(error, channel)
@@ -121,6 +122,15 @@ class BrokerConnection:
             self._disconnect()
             raise
         return channel
+
+    def _refuse_outdated_worker(self, channel: Channel) -> None:
+        """Raise UNSUPPORTED_VERSION if the broker is a worker that is too old. No other code checks its version."""
+        if is_outdated_worker(channel.versions):
+            raise KafkaError(
+                ErrorCode.UNSUPPORTED_VERSION,
+                f"The worker at {self._address} is older than RedBroker {OLDEST_WORKER}, so this process cannot use"
+                f" it. Fix: update the workers to {OLDEST_WORKER} first.",
+            )
 
     def _record_failure(self, error: Exception, channel: Channel | None) -> KafkaError:
         """Return the error for a failed attempt to connect or log in. Store it, and delay the next attempt.

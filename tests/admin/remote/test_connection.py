@@ -142,23 +142,10 @@ def test_a_server_without_reports_is_named(teams: Teams, monkeypatch: pytest.Mon
     monkeypatch.setattr(channel, "CLIENT_ID", "another")  # so a worker lists only Kafka's APIs
     teams.user("alice").out("topic list")
     error = teams.user("alice").error("lag")
-    assert "no worker of RedBroker 0.5 or later" in error
+    assert "no worker of RedBroker." in error
     assert "The server does not have the API Report, so it is Apache Kafka" in error
     assert "older" not in error
     assert "update" not in error
-
-
-def test_a_worker_that_lacks_one_api_is_not_taken_for_kafka(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
-    load_api_versions = channel.Channel.load_api_versions
-
-    async def load_without_reports(self: channel.Channel, version: str) -> None:
-        await load_api_versions(self, version)
-        del self.versions[channel.load_api("report").key]
-
-    monkeypatch.setattr(channel.Channel, "load_api_versions", load_without_reports)
-    error = teams.user("alice").error("lag")
-    assert "is older than this command or service. fix: update the workers" in error
-    assert "Kafka" not in error
 
 
 def lose_responses(monkeypatch: pytest.MonkeyPatch, api: str, every: int) -> list[str]:
