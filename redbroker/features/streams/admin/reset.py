@@ -39,7 +39,7 @@ async def reset_application(
         loaded=await _find_loaded_tables(cluster, application),
     )
     await _delete_state(cluster, application, audited_as="reset stream application")
-    await get_application_store(cluster.engine).change(name, lambda _: reset.model_dump_json().encode())
+    await get_application_store(cluster.engine).change(name, lambda _: reset.stored())
     return starts
 
 

@@ -39,7 +39,6 @@ from redbroker.features.streams.advice.shape_warnings import list_shape_warnings
 from redbroker.features.streams.advice.starts import TABLE_LACKS_ROWS
 from redbroker.features.streams.app.failures import StreamFailures
 from redbroker.features.streams.app.spans import StreamSpans
-from redbroker.features.streams.app.topics import has_earlier_version
 from redbroker.features.streams.plan.continuation import check_partition
 from redbroker.features.streams.plan.nodes import Subtopology
 from redbroker.features.streams.plan.plan import Plan
@@ -666,16 +665,9 @@ class StreamRunner(Runner, RebalanceListener):
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
         """Store what the tasks have processed, and stop them. If that takes too long, the next owner repeats it."""
         tasks = await self._stop_tasks(partitions)
-        # Tasks process internal topics in the order of time, so they may have skipped over records. After a rollback,
-        # the next owner can be an earlier version of RedBroker, which reads in log order and cannot handle such gaps.
-        # With `for_earlier_version`, `Task.close` first processes the skipped records.
-        for_earlier_version = False
-        if any(task.awaited_topics for task in tasks):
-            with contextlib.suppress(KafkaError):
-                for_earlier_version = await has_earlier_version(self._engine, self.application_id)
         closing = TaskSet()
         for task in tasks:
-            closing.start(task.close(for_earlier_version=for_earlier_version)).add_done_callback(self._note_closed)
+            closing.start(task.close()).add_done_callback(self._note_closed)
         await closing.wait(self.consumer.config.close_timeout_ms / 1000)
         self.consumer.commits.reruns["interrupted"] += len(closing)
         closing.cancel()

@@ -166,16 +166,6 @@ async def _create_named_topics(engine: Engine, plan: Plan) -> None:
             await topics.ensure(node.topic)
 
 
-async def has_earlier_version(engine: Engine, application_id: str) -> bool:
-    """Return whether the app was last started by an earlier version of RedBroker, as after a rollback.
-
-    Such a version reads internal topics in log order instead of sorting their records by time. It removes `is_sorted`
-    from the stored description.
-    """
-    stored = await Applications(engine.storage, engine.durability, engine.settings.key_prefix).read(application_id)
-    return stored is not None and not read_application(application_id, stored).is_sorted
-
-
 def _check_partition_counts(plan: Plan, partition_counts: Mapping[str, int]) -> list[Finding]:
     """Raise STREAMS_INVALID_TOPOLOGY if joined topics have different numbers of partitions.
 

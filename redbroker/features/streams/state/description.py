@@ -15,10 +15,7 @@ from redbroker.base.errors import make_later_version_error
 PRIVATE = "private"
 """The kind of stores that only their operator understands."""
 RENAMED = "a store of another name"
-"""The `operation` of a placeholder for a store that has another name in Redis than in the topology.
-
-Version 0.7 cannot find such a store. The placeholder makes that version refuse to start.
-"""
+"""The `operation` of a placeholder in a stored description. It stands for no store, and is dropped when it is read."""
 
 RecordId = tuple[int, int, int]
 """The partition, offset and timestamp of a record. A later record at the same offset has another timestamp."""
@@ -68,8 +65,8 @@ class Operation(Described):
     place       its position in the order in which the application declares its operations
     code        the version of Python, and a hash of its functions
     arguments   the arguments that `plan/changes.py` compares between two versions of the topology
-    plan        what was planned for it; None if version 0.9 or an earlier one has described it
-    first_grace   its `grace` in ms when its store was new, or when version 0.9 last started, which drops this field
+    plan        what was planned for it; None in a description that has only the graph
+    first_grace   its `grace` in ms when its store was new, or in the last description without this field
     """
 
     name: str
@@ -127,7 +124,7 @@ class StatefulNode(Described):
     sides          for each input: its origins, and a hash of its operations
     rows           for an aggregate of a grouped table: the stores that have the table's rows
     join           for the store of the results of a join by foreign key: the name of that join
-    inputs         the stores and named operations that lead to it, or only its `join`. None if 0.8 has described it
+    inputs         the stores and named operations that lead to it, or only its `join`. None if they were not stored
     bystanders     the stores and named operations of the application that do not lead to it
     rivals         the names of the old nodes that it may have been, if that is ambiguous
     lost_inputs    the `inputs` that it lacks of an old store that it looks like, if neither has a better match
@@ -160,10 +157,10 @@ class SubtopologyDescription(Described):
     """Operations that are connected without a topic between them. Each partition of their topics is one task.
 
     partitions   how many tasks it has; 0 before the app has run
-    topics       the topics that it reads, or has read in earlier versions
+    topics       the topics that it reads, or has read in earlier versions of the app
     internal     those of the topics that only the application uses
     operations   those of the process that started last
-    stores       its stores by name, also those of earlier versions
+    stores       its stores by name, also those of earlier versions of the app
     wait_ms      how long a silent partition holds up the others; None if it holds up none
     own_wait_ms  how long the results of a silent partition itself wait; None if it holds none
     """
@@ -215,7 +212,7 @@ class Application(Described):
     originals   the records that tasks process in place of a skipped copy, sorted, by topic
     loaded      by `topic:partition`: the time of the first row of a table that was reference data before a reset
     tables      the topics that it reads only as tables. After a reset, these are always read from their start
-    is_sorted   whether the process that started last sorts internal topics. Earlier versions remove this field
+    is_sorted   set at each start. Without it, other processes of a rolling update hand tasks over in log order
     unused      the stores and internal topics that only earlier topologies had
     orders      the field names, in order, of each class that is stored as a list, such as a named tuple
     """
@@ -252,16 +249,8 @@ class Application(Described):
         )
 
     def stored(self) -> bytes:
-        """Encode the description as JSON for Redis.
-
-        A store can have another name in Redis than in the topology. Version 0.7 would not find its state. So the JSON
-        gets a placeholder entry under the store's name in the topology, which makes that version refuse to start.
-        """
-        copy = self.model_copy(deep=True)
-        for name, stored_name in self.stored_as().items():
-            if self.part_of(name) is None and (part := copy.part_of(stored_name)):
-                part.stores[name] = StoredState(operation=RENAMED, origins=part.stores[stored_name].origins)
-        return copy.model_dump_json().encode()
+        """Encode the description as JSON for Redis."""
+        return self.model_dump_json().encode()
 
     def part_of(self, store: str) -> SubtopologyDescription | None:
         """Return the subtopology that has the store with this name in Redis; None if there is none."""
@@ -302,10 +291,9 @@ class Application(Described):
 
 
 def read_application(name: str, description_json: str | bytes) -> Application:
-    """Parse the stored description of the application `name`.
+    """Parse the stored description of the application `name`, without its placeholders (`RENAMED`).
 
-    This removes the placeholders for renamed stores (`RENAMED`), which are only stored to keep version 0.7 from
-    starting. Raises UNSUPPORTED_VERSION if only a later version can read the description.
+    Raises UNSUPPORTED_VERSION if only a later version can read the description.
     """
     try:
         application = Application.model_validate_json(description_json)

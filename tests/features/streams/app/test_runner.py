@@ -4,14 +4,12 @@ import asyncio
 import gc
 from typing import Any
 
-import orjson
 import pytest
 
 from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.features.streams.run.tasks.task import Task
 from redbroker.features.streams.run.tasks.upstream import Upstream
-from redbroker.features.streams.storage.applications import Applications
 from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -44,7 +42,7 @@ async def test_is_settled_raises_the_cause_if_the_streams_stop_meanwhile(
 async def test_a_task_fails_when_the_time_to_close_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next owner repeats the work. So Python must not report an error that was never read."""
 
-    async def close(task: Task, **_: Any) -> None:
+    async def close(task: Task) -> None:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
@@ -55,32 +53,6 @@ async def test_a_task_fails_when_the_time_to_close_is_over(monkeypatch: pytest.M
     async with app.test():
         monkeypatch.setattr(Task, "close", close)
     gc.collect()  # then it would report the error, and the test fails
-
-
-@pytest.mark.parametrize("is_earlier", [False, True])
-async def test_tasks_are_closed_for_the_version_that_has_started_last(
-    monkeypatch: pytest.MonkeyPatch, is_earlier: bool
-) -> None:
-    """An earlier one stores the description of the app without the fields that it does not know."""
-    closed = []
-    close = Task.close
-
-    async def closes(task: Task, *, for_earlier_version: bool = False) -> None:
-        closed.append(for_earlier_version)
-        await close(task, for_earlier_version=for_earlier_version)
-
-    def earlier(stored: bytes | None) -> bytes:
-        return orjson.dumps({name: each for name, each in orjson.loads(stored or b"").items() if name != "is_sorted"})
-
-    app = RedBroker(application_id="app")
-    app.stream("in", partitions=1).group_by(lambda value: value).count()
-    async with app.test() as t:
-        if is_earlier:
-            await Applications(t.engine.storage, t.engine.durability, t.engine.settings.key_prefix).change(
-                "app", earlier
-            )
-        monkeypatch.setattr(Task, "close", closes)
-    assert closed == [is_earlier, is_earlier]
 
 
 @pytest.mark.virtual_time

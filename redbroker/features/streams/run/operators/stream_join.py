@@ -378,11 +378,7 @@ class StreamJoin(Operator):
             side.last_start = -1
 
     def _store_latest(self, side: Side) -> None:
-        """Store the largest time of a side, followed by the starts of its windows with split keys.
-
-        RedBroker 0.7 cannot read split keys. It expects only the time in this value, so after a downgrade the starts
-        make it fail before its first record, and not misread the state.
-        """
+        """Store the largest time of a side, followed by the starts of its windows with split keys."""
         self._latest_times.put(side.field, b"".join(map(TIME.pack, (side.latest_ms, *side.split_starts))))
 
     def _match_partners(self, side: Side, field: bytes, first_ms: int, last_ms: int) -> list[tuple[int, bytes]]:

@@ -51,7 +51,6 @@ class VersionedTable(Operator):
         self._history.move_horizon()
         outcomes = []  # True: the latest version. False: an earlier one. None: too old
         old_values = []
-        had_parts = self._history.has_parts
         for field, value, time_ms, now_ms in zip(fields, records.values, records.times_ms, records.now_ms, strict=True):
             data = self._value.encode(value)
             is_latest = self._history.add(field, time_ms, data, now_ms)
@@ -63,7 +62,7 @@ class VersionedTable(Operator):
             self._store.put(field, None if data is None else TIME.pack(time_ms) + data)
             # A deleted row gets a timer that removes its history later. A new value cancels that timer.
             self._deletion_timers.put(field, time_ms + self._kept_ms if data is None else None)
-        await self._save_history(had_parts)
+        await self._history.save()
         is_too_old = [is_latest is None for is_latest in outcomes]
         count_late(self._task, self._name, records, is_too_old, argument="history=")
         added = records
@@ -86,21 +85,11 @@ class VersionedTable(Operator):
         due_timers = await self._deletion_timers.pop_due(now_ms, DUE_MAX)
         due_fields = [field for _, field in due_timers]
         await self._history.load(due_fields, [now_ms] * len(due_fields))
-        had_parts = self._history.has_parts
         for field in due_fields:
             if not await self._history.forget_deleted(field):
                 self._deletion_timers.put(field, now_ms + RETRY_MS)
-        await self._save_history(had_parts)
-        return bool(due_fields)
-
-    async def _save_history(self, had_parts: bool) -> None:
-        """Store the history, and block RedBroker 0.7 for as long as the history of a row is split into parts.
-
-        That version cannot read parts, so after a downgrade it must stop. `had_parts` is `has_parts` before the batch.
-        """
         await self._history.save()
-        if self._history.has_parts != had_parts:
-            self._deletion_timers.set_old_version_barrier(is_set=self._history.has_parts)
+        return bool(due_fields)
 
 
 class VersionedView(StoredView):

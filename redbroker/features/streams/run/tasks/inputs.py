@@ -247,14 +247,9 @@ class Input:
     def make_offset_exact(self) -> bool:
         """Move `offset` to the first unprocessed record, and return whether it has changed.
 
-        Here it is always there already. The offset of a `SortedInput` can lag behind, and earlier versions of
-        RedBroker, which read only the offset, would then process records twice.
+        Here it is always there already. Only the offset of a `SortedInput` can lag behind.
         """
         return False
-
-    def take_overtaken(self) -> Sequence[ConsumerRecord]:
-        """Take the records that wait although later ones of the log are done. Only a `SortedInput` has such records."""
-        return ()
 
     def encode_order(self) -> str:
         """Return what a commit must store besides the offset to know which records are processed.

@@ -46,7 +46,6 @@ class SortedInput(Input):
         "_entries",
         "_first_waiting",
         "_last_done",
-        "_needs_order",
         "_overtaken",
         "_postponed",
         "_reached_ms",
@@ -62,7 +61,6 @@ class SortedInput(Input):
         """Continue after the last commit. `order` is what `encode_order` returned for it."""
         super().__init__(source, operator, offset, one_by_one)
         self._entries: list[Entry] = []
-        self._needs_order = True  # False once the offset alone says what is processed: see `take_overtaken`
         self._value_bytes = 0  # of the values in `_entries`
         self._taken: deque[Entry] = deque()  # taken, but not processed yet
         # A heap of the records that wait behind a later one: their own time, and what they are sorted by.
@@ -230,8 +228,8 @@ class SortedInput(Input):
     def make_offset_exact(self) -> bool:
         """Move `offset` exactly to the first waiting record, and return whether it has changed.
 
-        Normally the offset can lag behind, because the search for that record takes time. But earlier versions of
-        RedBroker read only the offset, and would process the records after it again.
+        Normally the offset can lag behind, because the search for that record takes time. But a task that rests
+        must store the exact one: its lag, and the tasks that wait for it, depend on that.
         """
         if not self._done_since_search:
             return False
@@ -239,22 +237,6 @@ class SortedInput(Input):
         self._done_since_search = len(self._entries) + len(self._taken)  # forces a search
         self.offset = self._find_safe_offset()
         return self.offset != old_offset
-
-    def take_overtaken(self) -> Sequence[ConsumerRecord]:
-        """Take the records that wait although later ones of the log are done, so that the caller processes them.
-
-        After that, the offset alone says what is done, which is all that an earlier version understands.
-        """
-        waiting = sorted(chain(self._taken, self._entries))
-        waiting_offsets = {offset for _, offset, _ in waiting}
-        last_done_offset = self._read_end - 1
-        while last_done_offset in waiting_offsets:
-            last_done_offset -= 1
-        # An entry is (time, offset, record).
-        self._taken = deque(entry for entry in waiting if entry[1] < last_done_offset)
-        self._entries = [entry for entry in waiting if entry[1] > last_done_offset]
-        self._needs_order = False
-        return [record for _, _, record in self._taken]
 
     def _find_safe_offset(self) -> int:
         """Return an offset before which no record waits. It can be smaller than necessary.
@@ -276,8 +258,6 @@ class SortedInput(Input):
         its offset is below `end`. Normally, `end` is how far the log was read. But a late record that still waits also
         sorts before the last processed one, so `end` is lowered to its offset. "-1 -1 -1" skips nothing.
         """
-        if not self._needs_order:
-            return "-1 -1 -1"
         done_ms, done_offset = self._last_done
         end_offset = max(self._read_end, self._catch_up_end)
         for sort_ms, offset, record in chain(self._taken, self._entries):

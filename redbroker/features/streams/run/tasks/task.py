@@ -487,21 +487,13 @@ class Task:
                 on_room(task_input.source.topic)
         return taken_counts.total()
 
-    async def close(self, *, for_earlier_version: bool = False) -> None:
+    async def close(self) -> None:
         """Store and deliver all that was processed. A batch that `run` has not finished is undone.
 
         The task stays usable, so `run` also calls this before it sleeps.
-
-        `for_earlier_version` says that the next owner may be an earlier version of RedBroker, which knows only offsets.
-        This version processes internal topics in the order of time, which can leave unprocessed records before
-        processed ones in the log. These records are then processed first, so that the offset alone says what is done.
         """
         self.context.state.roll_back()
         await self.commits.finish()
-        if for_earlier_version:
-            for task_input in self.inputs.by_topic.values():
-                if records := task_input.take_overtaken():
-                    await self._processor.process([(task_input, records)])
         for task_input in self.inputs.by_topic.values():
             if task_input.make_offset_exact():
                 self._committer.has_changes = True

@@ -190,11 +190,6 @@ class History:
         """The time of the earliest result that tasks upstream hold back."""
         return self._time.held_upstream.earliest_ms
 
-    @property
-    def has_parts(self) -> bool:
-        """Whether any row has so many versions that they are split into several hash fields, its parts."""
-        return self._split_row_count > 0
-
     def _find_part(self, row: bytes, time_ms: float = math.inf) -> bytes:
         """Return the field with the version of a row at a time; by default, with its latest version."""
         # This reversed range selects exactly one field: the row's own, or one of its parts if the row is split.

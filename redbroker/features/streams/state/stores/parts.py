@@ -1,11 +1,11 @@
 """Divides the records of a busy key, so that the next one reads and writes only a few of them: a B-tree in a hash.
 
-    u1 → 12:00 a, 12:01 b                       most keys: one field with all entries, as in version 0.7
+    u1 → 12:00 a, 12:01 b                       most keys: one field with all entries
     u2 → 12:00 ─► part → 12:00 a, 12:01 b       a busy key: an index, with the first time and the field of each part
          12:02 ─► part → 12:02 c, 12:02 d       a large index is divided in the same way
 
 A part has the times from its own to that of the next one; the first part also has all earlier ones. The fields of parts
-are random, so no key can be one of them. Version 0.7 cannot read an index: its last byte belongs to no entry.
+are random, so no key can be one of them.
 """
 
 import os
@@ -31,7 +31,7 @@ FIELD_BYTES = 16
 POINTER = struct.Struct(f">qBI{FIELD_BYTES}s")
 """An entry of an index."""
 INDEX_END = b"\0"
-"""The last byte of an index. It makes version 0.7 fail instead of reading the pointers as values."""
+"""The last byte of an index. It belongs to no entry."""
 WHOLE_BYTES = 32 << 10
 PART_BYTES = 4 << 10
 UNDIVIDED_ENTRIES_MAX = 16

@@ -19,8 +19,6 @@ CACHED_TIMERS_MAX = 100_000
 FIRST_READ_COUNT = 1_000
 """How many timers the first read returns. So a process that takes over a task is not delayed."""
 MISSING: Any = object()
-OLD_VERSION_BARRIER = b"\xff needs a version after 0.7"
-BARRIER_TIME: Any = math.inf
 
 
 class Timers:
@@ -70,14 +68,6 @@ class Timers:
         self._times[member] = time_ms
         if time_ms is not None:
             heapq.heappush(self._heap, (time_ms, member))
-
-    def set_old_version_barrier(self, is_set: bool) -> None:
-        """Add or remove a special member that keeps RedBroker 0.7 from running on state that it cannot read.
-
-        The member is stored with the score -inf. Version 0.7 cannot parse that, so it stops before its first record. In
-        memory, the time of the member is +infinity, so it is never due.
-        """
-        self.put(OLD_VERSION_BARRIER, BARRIER_TIME if is_set else None)
 
     @property
     def next_due_ms(self) -> float:
@@ -150,7 +140,8 @@ class Timers:
         `_times` has for them wins, and the read is larger by their number.
         """
         limit = self._read_count + len(self._changed) + len(self._sent) + len(self._undo)
-        min_score = str(max(self._horizon[0], -(1 << 64)))  # finite, to skip `OLD_VERSION_BARRIER` at -inf
+        # The minimum is finite, because a stored set can have a marker with the score -inf, which is no timer.
+        min_score = str(max(self._horizon[0], -(1 << 64)))
         reply = await self._reads.call(
             self._key, "ZRANGEBYSCORE", self._key, min_score, "+inf", "WITHSCORES", "LIMIT", 0, limit
         )
@@ -193,8 +184,7 @@ class Timers:
             if time_ms is None:
                 deleted.append(member)
             else:
-                score = b"-inf" if time_ms is BARRIER_TIME else time_ms  # see `set_old_version_barrier`
-                scores_and_members += score, member
+                scores_and_members += time_ms, member
         if scores_and_members:
             changes.add("ZADD", self._key, scores_and_members, step=2)
         if deleted:

@@ -79,7 +79,7 @@ def test_each_record_is_processed_once(times_ms: list[int], steps: list[tuple[st
 
 
 def test_a_closed_task_ends_at_the_first_record_that_waits() -> None:
-    """Earlier versions begin there, and know no order."""
+    """Its lag is counted from there."""
     log = [ConsumerRecord("t", 0, place, time_ms, None, b"") for place, time_ms in enumerate([1, 5, 6, 7])]
     task = Reader(log, None, "", frozenset())
     task.read(4)
@@ -89,21 +89,13 @@ def test_a_closed_task_ends_at_the_first_record_that_waits() -> None:
     assert not task.source.make_offset_exact()
 
 
-def test_an_earlier_version_continues_at_the_offset_alone() -> None:
+@pytest.mark.parametrize("order", ["", "-1 -1 -1"])
+def test_a_commit_without_an_order_continues_at_its_offset(order: str) -> None:
     log = [ConsumerRecord("t", 0, place, time_ms, None, b"") for place, time_ms in enumerate([9, 1, 8, 2, 7])]
-    task = Reader(log, None, "", frozenset())
+    task = Reader(log, 3, order, frozenset(range(3)))
     task.read(5)
-    task.take(5)
-    assert task.done == {1, 3}
-    left = task.source.take_overtaken()
-    assert [each.offset for each in left] == [2, 0]
-    task.source.mark_done(left)
-    task.source.make_offset_exact()
-    assert task.source.offset == 4
-    again = Reader(log, 4, task.source.encode_order(), frozenset(range(4)))
-    again.read(5)
-    again.take(100)
-    assert again.done == set(range(5))
+    task.take(100)
+    assert task.done == set(range(5))
 
 
 def test_no_window_closes_while_one_of_its_records_waits_behind_a_later_one() -> None:

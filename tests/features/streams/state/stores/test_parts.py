@@ -159,13 +159,6 @@ async def test_a_history_has_the_results_of_plain_python(
     await driver.start()
     task = driver._tasks["left"]
 
-    async def is_barred() -> bool:
-        """Whether the last release stops, because it cannot read a time."""
-        key = task.keys.timers("left")
-        return b"-inf" in await engine.storage.call(
-            key, "ZRANGEBYSCORE", key, "-inf", "+inf", "WITHSCORES", "LIMIT", 0, 9
-        )
-
     for topic, batch in draw(chance):
         wanted: list[Output] = []
         for key, value, time_ms in batch:
@@ -186,11 +179,11 @@ async def test_a_history_has_the_results_of_plain_python(
         await disturb(driver, chance)
         rows = await stored(engine, task, "left-history")
         most = max(most, len(rows))
-        assert await is_barred() == any(not field.startswith((b"=a", b"=b", b"latest")) for field in rows)
+        counts_split_rows = len(rows.get(b"latest", b"")) > TIME.size
+        assert counts_split_rows == any(not field.startswith((b"=a", b"=b", b"latest")) for field in rows)
     await driver.send("left", [("a", 1, 9000), *(("b", 1, 9000 + ms) for ms in range(30)), ("b", None, 9030)])
     await driver.send("left", [("z", 1, 10_000)])
     await driver.commit()
-    assert not await is_barred()
     rest = await stored(engine, task, "left-history")
     assert (most > 10, rest.keys(), rest[b"latest"]) == (True, {b"=a", b"=z", b"latest"}, TIME.pack(10_000))
 
@@ -246,9 +239,7 @@ async def test_a_further_record_reads_and_writes_little(
     assert ["x" * 500, "y"] in [sorted(value) for _, value, _ in found]
 
 
-async def test_only_a_busy_key_has_a_form_that_the_last_release_rejects(app: RedBroker, engine: Engine) -> None:
-    """That release reads exactly one time for each side, and entries up to the end of a field."""
-
+async def test_only_a_busy_key_is_stored_as_an_index(app: RedBroker, engine: Engine) -> None:
     def sizes(data: bytes) -> list[int]:
         found: list[int] = []
         while data:
@@ -269,5 +260,5 @@ async def test_only_a_busy_key_has_a_form_that_the_last_release_rejects(app: Red
     assert (struct.unpack(">q", latest), sizes(records)) == ((5,), [100] * 280)
     latest, records = await send(20)
     assert len(latest) > 8
-    with pytest.raises(struct.error):
-        sizes(records)
+    assert parts.is_index(records)
+    assert records[len(records) // parts.POINTER.size * parts.POINTER.size :] == b"\0"

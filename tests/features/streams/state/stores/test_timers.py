@@ -1,5 +1,6 @@
 """Timers are due in order and once, although most of them are only in Redis."""
 
+import math
 import random
 
 import pytest
@@ -70,3 +71,12 @@ async def test_postponed_timers_come_in_the_order_of_their_new_times(engine: Eng
     assert await timers.pop_due(55, max_count=1) == [(40, b"10")]
     assert await timers.pop_due(55, max_count=9) == [(50, b"20")]
     assert timers.next_due_ms == 60
+
+
+async def test_a_stored_marker_at_minus_infinity_is_no_timer(engine: Engine) -> None:
+    keys = TaskKeys("rb", "test", "in", 0)
+    key = keys.timers("t")
+    await engine.storage.call(key, "ZADD", key, "-inf", b"\xff marker", 10, b"a")
+    timers = Timers(StateReads(engine.storage, keys, lambda values: False), key)
+    assert await timers.pop_due(20, max_count=9) == [(10, b"a")]
+    assert timers.next_due_ms == math.inf
