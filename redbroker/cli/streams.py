@@ -90,7 +90,7 @@ def describe(
     async def print_application(engine: Engine) -> None:
         application = await load_application(engine, name)
         if plan and not has_plan(application):
-            print_note(f"{name} was last started by version 0.9 or an earlier one, which stores only the graph.")
+            print_note(f"The stored description of {name} has only the graph. Its next start adds the plan.")
         if mermaid:
             _print_lines(draw_plan(application) if plan else application.mermaid())
             return

@@ -15,7 +15,7 @@ REFERENCE_NOTES = {"always": "is reference data", "if loaded later": "is referen
 
 
 def has_plan(application: Application) -> bool:
-    """Return whether the process that started last has stored its plan. Versions up to 0.9 do not."""
+    """Return whether the stored description has the plan, and not only the graph."""
     return all(operation.plan is not None for operation in application.operations())
 
 

@@ -86,7 +86,7 @@ def render(application: Application, state: SnapshotWithStores) -> RenderableTyp
     lines: list[RenderableType] = [_format_headline(application.id, state)]
     if task_rows:
         lines += ["", *str(application).splitlines()]
-    for rows in (task_rows, _build_wait_rows(application, state), store_rows, state["dropped"], state.get("joins")):
+    for rows in (task_rows, _build_wait_rows(application, state), store_rows, state["dropped"], state["joins"]):
         if rows:
             lines += ["", build_table(rows)]
     return Lines(*lines)
@@ -95,7 +95,7 @@ def render(application: Application, state: SnapshotWithStores) -> RenderableTyp
 def _format_headline(application_id: str, state: ApplicationSnapshot) -> str:
     """Return one line about the whole application: its members, tasks, lag, late records and deleted topics."""
     if state["late"] is None:
-        late_records = "late records not known: version 0.7 does not store them"
+        late_records = "late records not known: counted from the next start"
     else:
         late_records = format_count(state["late"], "late record")
         if not state["is_counted_from_start"]:
@@ -107,7 +107,7 @@ def _format_headline(application_id: str, state: ApplicationSnapshot) -> str:
         f"lag {format_count(state['lag'], 'record')}",
         late_records,
     ]
-    if unmatched_count := state.get("unmatched"):  # an older server sends none
+    if unmatched_count := state["unmatched"]:
         parts.append(f"{format_count(unmatched_count, 'record')} without a row")
     parts += [f"{topic} is deleted" for topic in state["missing_topics"]]
     return "  ".join(parts)

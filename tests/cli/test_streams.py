@@ -116,7 +116,7 @@ def test_a_reset_reads_tables_from_their_start(storage: Server, is_known: bool) 
         return found
 
     assert asyncio.run(joined([("users", "ann"), ("cities", "Rome"), ("orders", "a")])) == ["a"]
-    if not is_known:  # as version 0.7 describes it
+    if not is_known:  # a description that does not list its tables
         stored = storage.command("HGET", "rb:{meta}:streams", "shop")
         storage.command("HSET", "rb:{meta}:streams", "shop", stored.replace(b'"tables":["cities","users"],', b""))
     starts = as_json("streams", "reset", "shop", "--yes", "--to", "end")["starts"]

@@ -48,7 +48,7 @@ def test_a_cycle_without_a_copy_is_shown() -> None:
     assert note in list_notes(app)
 
 
-def test_a_description_of_an_earlier_version_has_only_the_graph() -> None:
+def test_a_description_without_a_plan_shows_only_the_graph() -> None:
     app = RedBroker(application_id="shop")
     app.stream("orders").repartition(name="moved").to("seen")
     without_plan = {"parts": {"__all__": {"operations": {"__all__": {"plan"}}}}}

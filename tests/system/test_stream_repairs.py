@@ -283,7 +283,7 @@ class Digit:
 
 
 @pytest.mark.parametrize("make_key", [str, int, Digit])
-@pytest.mark.parametrize("names_partition", [True, False], ids=["today", "letters of 0.8"])
+@pytest.mark.parametrize("names_partition", [True, False], ids=["with partition", "without partition"])
 async def test_a_part_returns_to_the_row_of_its_key(
     app: RedBroker, make_key: Any, names_partition: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,10 +107,10 @@ def test_a_join_shows_the_records_without_a_row(site: Site) -> None:
     assert "Records without a row join unmatched with-seats 2" in text
 
 
-def test_what_an_earlier_version_has_dropped_is_not_known(site: Site, valkey: Server) -> None:
+def test_what_a_task_without_counts_has_dropped_is_not_known(site: Site, valkey: Server) -> None:
     site.run(run_shop)
     for key in valkey.command("KEYS", "rb:{s:shop:*:task"):
-        valkey.command("HINCRBY", key, "epoch", 1)  # as when it takes a task
+        valkey.command("HINCRBY", key, "epoch", 1)  # `counting` stays behind
     stored = valkey.command("HGET", "rb:{meta}:streams", "shop")
     valkey.command("HSET", "rb:{meta}:streams", "shop", stored.replace(b',"table":"rates"', b""))
     assert "priced global join table not known 5 unmatched after named" in graph(site)

@@ -72,7 +72,7 @@ async def test_the_branch_is_that_of_the_value(kind: Any, schema: Any, value: An
         assert repr(await t.sent("orders")) == repr([value])
         encode, decode = orders.state_serdes[1]
         assert repr(decode(encode(value))) == repr(value)
-        json.loads(encode(value).removeprefix(b"~"))  # as earlier versions do
+        json.loads(encode(value).removeprefix(b"~"))  # it stays valid JSON
 
 
 @pytest.mark.parametrize("value", [Decimal("-1.28"), Decimal("1.5"), Decimal(0)])

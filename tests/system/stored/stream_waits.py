@@ -1,4 +1,4 @@
-"""A window that waits for a slow topic, and tables that stay reference data after a reset. Up to 0.10, none do."""
+"""A window that waits for a slow topic, and tables that stay reference data after a reset."""
 
 import asyncio
 import json

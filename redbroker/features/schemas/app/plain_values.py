@@ -91,7 +91,7 @@ def in_state_as_json(data_type: Any, converter: Converter) -> Serde:
     that name their type.
 
     If the classes in such a value can only be restored by their names, the list of these names is appended, encoded as
-    spaces and tabs. Earlier versions ignore that as trailing whitespace.
+    spaces and tabs. That is trailing whitespace, so the JSON stays valid.
     """
     json_serde = make_serializer(data_type)
     if data_type in (str, bytes):

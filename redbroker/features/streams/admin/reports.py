@@ -41,7 +41,7 @@ class TaskRow(TypedDict):
     stream_time_ms: int | None
     waits_for: str | None
     """The slowest partition for which its stream time waits, as `topic:partition`."""
-    # The numbers of dropped records. They are None if a process of version 0.7 has the task, which does not store them.
+    # The numbers of dropped records. They are None if the task is stored without them.
     late: int | None
     skipped: int | None
     dead: int | None
@@ -59,7 +59,7 @@ class DroppedRow(TypedDict):
 
 
 class UnmatchedRow(TypedDict):
-    """The records of one join that have found no row, over all tasks. Processes up to version 0.9 count none."""
+    """The records of one join that have found no row, over all tasks."""
 
     join: str
     unmatched: int
@@ -71,7 +71,7 @@ class ApplicationSnapshot(TypedDict):
     application: str
     members: int
     lag: int
-    # The numbers of dropped records. They are None if a process of version 0.7 has a task, which does not store them.
+    # The numbers of dropped records. They are None if a task is stored without them.
     late: int | None
     skipped: int | None
     dead: int | None
@@ -97,7 +97,7 @@ class _StoredTask(NamedTuple):
 
     @property
     def is_counting(self) -> bool:
-        """Whether the task's latest owner stores the numbers of dropped records. Version 0.7 does not.
+        """Whether the task's latest owner has stored the numbers of dropped records.
 
         Each new owner increases `epoch`. An owner that counts also copies it to `counting` (`take_task.lua`).
         """
@@ -114,8 +114,8 @@ async def snapshot(engine: Engine, application: Application) -> ApplicationSnaps
     task_rows = []
     dropped = DroppedCounts()
     unmatched = Counter[str]()
-    # Processes of version 0.7 do not count dropped records. So the counts are unknown if one of them is a task's latest
-    # owner, and incomplete if one of them was an earlier owner, which the field `uncounted` shows.
+    # The counts are unknown if a task is stored without them. They are incomplete if it once was, which the field
+    # `uncounted` shows.
     knows_dropped = True
     is_counted_from_start = True
     for subtopology in application.parts:

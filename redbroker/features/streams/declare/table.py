@@ -413,7 +413,7 @@ class Table[K = Any, V = Any](Flow[K, V]):
         key = self._key
         other_key = other._key
         other_value = other._value
-        # Subscriptions store a hash of the encoded row, so all versions of RedBroker must encode it to the same bytes.
+        # Subscriptions store a hash of the encoded row, so its bytes must never change: they are without a shape.
         value = remove_shapes(self._value)
         subscription_name = f"{label}-subscription"
         response_name = f"{label}-response"

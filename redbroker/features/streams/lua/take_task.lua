@@ -6,8 +6,8 @@
 --
 -- `producer_id` is stored if the task is new. Its outputs have this producer id, whatever process sends them.
 --
--- Owners of version 0.7 do not count dropped records, and leave `counting` as it is. So it shows whether the last owner
--- has counted.
+-- A stored task whose `counting` is not its `epoch` has no numbers of dropped records. `uncounted` then notes that the
+-- numbers from now on are incomplete.
 --
 -- KEYS     task outbox
 -- ARGV     owner producer_id

@@ -318,7 +318,7 @@ def find_broken_rule(old: StatefulNode, new: StatefulNode) -> Rule | None:
     if old.operation != new.operation:
         return None
     for rule in RULES:
-        # A rule does not apply if its argument is missing: the operation has none, or version 0.7 did not store it.
+        # A rule does not apply if its argument is missing: the operation has none, or the description lacks it.
         with suppress(KeyError):
             if rule.refuses is not None and rule.refuses(old, new):
                 return rule

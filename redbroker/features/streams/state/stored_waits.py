@@ -1,6 +1,6 @@
 """The fields of a task's hash that say how far it has read its event topics, and for which partition it waits.
 
-Version 0.10 and earlier ones leave these fields alone. After their commits, the time of the whole task is used.
+If a stored task lacks these fields, or they are behind its offsets, the time of the whole task is used.
 """
 
 from collections.abc import Mapping

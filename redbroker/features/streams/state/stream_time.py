@@ -374,7 +374,7 @@ class StreamTime:
         """Move `now_ms` as far as the tasks upstream allow, but not past the next record, and return it.
 
         `next_record_ms` is the earliest time that an unprocessed record can have. Even `seen_ms` can be later than
-        that, because earlier versions of RedBroker did not process records in the order of time.
+        that, in a stored task that has processed its records in log order, and not in the order of time.
         """
         upstream_ms = int(min(self.fastest_upstream_ms, self.limit_ms, next_record_ms))
         self.seen_ms = max(self.seen_ms, upstream_ms)

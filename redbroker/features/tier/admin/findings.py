@@ -138,7 +138,7 @@ def check_access(engine: Engine) -> Iterable[Finding]:
                 server=f"worker {worker}",
                 sentence="it does not use the bucket",
                 loses="it copies no records, so Redis fills up, and consumers cannot read older ones from it",
-                fix="restart it with this version and the setting tier_url",
+                fix="restart it with the setting tier_url",
             )
 
 

@@ -84,7 +84,7 @@ class Trial:
             rows_after_retention=await self.read_rows(app),
             timestamps_ms=[record.timestamp for record in timed_records],
             late=description["late"],
-            unmatched=description.get("unmatched", 0),  # so that it can judge version 0.9, too
+            unmatched=description["unmatched"],
             warnings=warnings,
         )
         return find_faults(self.expected, observed)

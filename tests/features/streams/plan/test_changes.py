@@ -54,7 +54,7 @@ def test_the_manual_gets_sentences_and_each_refusal_names_its_problem() -> None:
 class Deployed:
     """Starts versions one after the other, as far as their descriptions decide."""
 
-    def __init__(self, *builds: Build, by_earlier_version: bool = False) -> None:
+    def __init__(self, *builds: Build, is_only_graph: bool = False) -> None:
         self.stored = Application(id="shop")
         for number, build in enumerate(builds):
             app = RedBroker(application_id="shop")
@@ -66,7 +66,7 @@ class Deployed:
                 self.stored, app.topology.describe("shop"), lambda finding: self.warnings.append(str(finding))
             )
             self.stored = read_application("shop", now.stored())
-            for each in self.stored.operations() if by_earlier_version and not number else ():
+            for each in self.stored.operations() if is_only_graph and not number else ():
                 each.named = ""
                 each.place = 0
                 each.code = ""
@@ -131,7 +131,7 @@ def test_a_change_that_would_be_wrong_is_refused(before: Build, now: Build, prob
     with pytest.raises(KafkaError, match=problem):
         Deployed(before, now)
     for each in (before, now):
-        same = Deployed(each, each, by_earlier_version=True)
+        same = Deployed(each, each, is_only_graph=True)
         assert (same.warnings, same.changed) == ([], {})
         assert all(name == stored for name, stored in same.stored.stored_as().items())
 
@@ -228,12 +228,12 @@ def test_a_store_that_gets_a_name_and_another_function_at_once_is_refused() -> N
 
 
 def test_without_functions_in_the_description_only_what_is_clear_continues() -> None:
-    named = Deployed(counts(USER, CITY), counts(("user", "x"), CITY), by_earlier_version=True)
+    named = Deployed(counts(USER, CITY), counts(("user", "x"), CITY), is_only_graph=True)
     assert named.stored.stored_as() == {"x": "count-1", "count-1": "count-2"}
     with pytest.raises(KafkaError, match="'repartition-2' is new, and it is unclear"):
-        Deployed(counts(USER), counts(CITY, USER), by_earlier_version=True)
+        Deployed(counts(USER), counts(CITY, USER), is_only_graph=True)
     with pytest.raises(KafkaError, match="unclear which of repartition-1 and repartition-2 is left"):
-        Deployed(counts(USER, CITY), counts(CITY), by_earlier_version=True)
+        Deployed(counts(USER, CITY), counts(CITY), is_only_graph=True)
 
 
 def partners(*read: str, declared: str = "all active", has_names: bool = True, store: str | None = None) -> Build:
@@ -277,7 +277,7 @@ def filtered(path: str, declared: str = "big small", store: str | None = None) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("by_earlier_version", [False, True])
+@pytest.mark.parametrize("is_only_graph", [False, True])
 @pytest.mark.parametrize(
     ("before", "make_now", "lost"),
     [
@@ -287,16 +287,16 @@ def filtered(path: str, declared: str = "big small", store: str | None = None) -
     ],
 )
 def test_the_stored_results_of_a_join_do_not_continue_with_another_join(
-    before: Build, make_now: Callable[..., Build], lost: str, by_earlier_version: bool
+    before: Build, make_now: Callable[..., Build], lost: str, is_only_graph: bool
 ) -> None:
     with pytest.raises(KafkaError, match=f"take over what was stored for '{lost}'.*begin empty with store="):
-        Deployed(before, make_now(), by_earlier_version=by_earlier_version)
-    named = Deployed(before, make_now(store="x"), by_earlier_version=by_earlier_version)
+        Deployed(before, make_now(), is_only_graph=is_only_graph)
+    named = Deployed(before, make_now(store="x"), is_only_graph=is_only_graph)
     assert named.stored.stored_as()["x"] == "x"
     assert Deployed(before, make_now(store="x"), before).stored.stored_as() == Deployed(before).stored.stored_as()
 
 
-@pytest.mark.parametrize("by_earlier_version", [False, True])
+@pytest.mark.parametrize("is_only_graph", [False, True])
 @pytest.mark.parametrize(
     ("before", "now", "store"),
     [
@@ -307,9 +307,9 @@ def test_the_stored_results_of_a_join_do_not_continue_with_another_join(
     ],
 )
 def test_a_store_with_another_input_continues_with_a_warning(
-    before: Build, now: Build, store: str, by_earlier_version: bool
+    before: Build, now: Build, store: str, is_only_graph: bool
 ) -> None:
-    deployed = Deployed(before, now, by_earlier_version=by_earlier_version)
+    deployed = Deployed(before, now, is_only_graph=is_only_graph)
     assert deployed.stored.stored_as()[store] == "count-1"
     [warning] = deployed.warnings
     assert warning.startswith(f"The store {store!r} has another input, and keeps what it has stored for 'big'.")

@@ -107,7 +107,7 @@ def test_a_new_owner_continues() -> None:
     assert time.advance() == 12
 
 
-def test_nothing_is_due_before_a_record_that_an_earlier_version_has_left() -> None:
+def test_nothing_is_due_before_a_record_that_was_left_in_log_order() -> None:
     """It processed records behind internal topics as they came. So it may have seen later ones."""
     time = StreamTime({"time": b"7", "seen": b"90"}, internal=True)
     time.set_limit(Limit(50, 90, {}))

@@ -52,7 +52,7 @@ NO_ROW = -1
 ALREADY_REMOVED = -2
 """Stands for the hash of a row that its own task has removed from the result. It matches no row."""
 FOREIGN_KEY_HEADER = "rb-foreign-key"
-"""The header in which an empty response has its encoded foreign key. RedBroker 0.8 neither sends nor reads it."""
+"""The header in which an empty response has its encoded foreign key. A stored response can lack it."""
 CHANGE_NUMBER_HEADER = "rb-change"
 """The header with the number of a change, if the join reads a copy of the table: see `early_responses.py`."""
 SUBSCRIBED_HEADER = "rb-subscribed"

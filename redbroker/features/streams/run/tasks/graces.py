@@ -6,7 +6,7 @@ So until 12:06, the operator judges its records as if it were 12:06: that is its
 gets the longer grace. The same goes for an operator whose input is delayed for longer than before.
 
 Each commit stores with which graces it was made. So the task notices every change, in whatever order the processes of a
-rolling update own it. Version 0.9 stores none: after its commits, the grace is taken from the app's description.
+rolling update own it. If the last commit has stored none, the grace is taken from the app's description.
 """
 
 from collections.abc import Callable, Mapping
@@ -52,13 +52,13 @@ class Progress:
 
 
 def _get_first_grace_ms(plan: Plan, node: Node, grace_ms: int) -> int:
-    """Return the grace with which version 0.9 has run an operation, as far as the app's description says."""
+    """Return the grace that an operation had in commits without `FIELD`, as far as the app's description says."""
     described = plan.stored.find_operation(node.stores[0])
     return grace_ms if described is None or described.first_grace is None else described.first_grace
 
 
 def _compute_first_delays_ms(plan: Plan) -> dict[str, int]:
-    """Return by name how far the input of each operation was behind the stream time when version 0.9 ran it.
+    """Return by name how far the input of each operation was behind the stream time in commits without `FIELD`.
 
     The result is empty if no grace has changed the delays since.
     """

@@ -89,8 +89,7 @@ class Pipeline:
             if isinstance(operator, Sink) and operator.internal and node.topic is not None:
                 self.sink_delays[node.topic] = delay.max_ms
                 # The task that reads the topic must sort delayed results by their own time, not by the order of
-                # sending. Its windows need them at that time, and if it still runs RedBroker 0.7, it would otherwise
-                # drop them as late.
+                # sending. Its windows need them at that time.
                 needs_time = node in out_of_order or (node.feeds_windows and delay.max_ms > 0)
                 operator.keeps_order = not needs_time
                 operator.sends_rows = bool(self._task.references.list_tables(node))

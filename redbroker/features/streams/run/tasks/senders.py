@@ -87,8 +87,8 @@ class TaskSnapshot(NamedTuple):
     """What Redis has of one task. Times are -1 if they are not stored.
 
     sent_ms       by internal topic: the stream time up to which its records are there
-    delayed       by internal topic, if an operation before it holds results back. Empty for a task of an earlier
-                  version, which does not follow the shared time
+    delayed       by internal topic, if an operation before it holds results back. Empty if the task's last commit has
+                  stored none: then it does not follow the shared time
     offsets       how far it has processed each of its topics
     latest_ms     the largest time that it has seen, or at which a record waits for the results of others
     due_ms        the stream time at which it has any delayed work

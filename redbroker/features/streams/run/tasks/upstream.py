@@ -242,7 +242,7 @@ def _decode_snapshot(
     for topic in output_topics:
         if held := stored[f"held {topic}"]:
             held_commit, due_ms, delay_ms = map(int, held.split())
-            if held_commit == commit:  # otherwise an earlier version has committed since, which leaves the field alone
+            if held_commit == commit:  # otherwise the field is left over from an earlier commit
                 delayed[topic] = DelayedResults(math.inf if due_ms < 0 else due_ms, delay_ms)
     return TaskSnapshot(
         sent_ms={topic: int(stored[f"sent {topic}"] or -1) for topic in output_topics},

@@ -1,6 +1,6 @@
 """The sliding windows whose aggregate has become None. They have no result, but show which records a key has had.
 
-They have a hash of their own, so that queries, joins and processes of RedBroker 0.8 do not take them for results:
+They have a hash of their own, so that queries and joins do not take them for results:
 
     store:visits:emptied   u1 → 0, (start, end, time, no aggregate), (start, end, time, no aggregate)
 """
@@ -28,7 +28,7 @@ class EmptiedWindows:
         stored = self._store.get(field)
         if stored is None:
             return
-        filled_starts = {window.start_ms for window in windows}  # a process of 0.8 may have filled one again
+        filled_starts = {window.start_ms for window in windows}  # if both hashes have a window, its result counts
         windows.extend(
             KeyWindow(window.start_ms, window.end_ms, window.time_ms, data=None, is_emitted=window.is_emitted)
             for window in decode_windows(stored)

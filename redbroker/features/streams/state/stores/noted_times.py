@@ -12,7 +12,7 @@ PREFIX = "noted "
 class NotedTimes:
     """The latest time at which each of a few named things has happened. It follows the protocol `State`.
 
-    `fields` are those of the stored task. No result may depend on these times: earlier versions do not note them.
+    `fields` are those of the stored task. No result may depend on these times: a stored task can lack them.
     """
 
     def __init__(self, task_key: bytes, fields: Mapping[str, bytes]) -> None:

@@ -99,7 +99,7 @@ class ResultSerde(Serde):
 
 
 def remove_shapes(serde: Serde) -> Serde:
-    """Return a serde that encodes without the trailing shape, and so makes the same bytes as earlier versions.
+    """Return a serde that encodes without the trailing shape, and so makes plain JSON.
 
     A shape is white space after the JSON that says where tuples, enums and UUIDs were (see shapes.py). Only a
     `ResultSerde` appends one, so other serdes are returned unchanged.
@@ -332,7 +332,7 @@ class Types:
         if data is None:
             return None
         if not data.startswith(TYPE_PREFIX):
-            return data.decode(errors="backslashreplace")  # earlier versions stored any bytes
+            return data.decode(errors="backslashreplace")  # a stored key without a type can be any bytes
         name, _, key = data.removeprefix(TYPE_PREFIX).partition(b":")
         return self._find_serde(name.decode(), TEXT).decode(key)
 
@@ -424,7 +424,7 @@ def _keep_as_stored(name: str, value: Any) -> Any:
 def is_enum_or_uuid(value_type: Any) -> bool:
     """Return whether this is an enum or UUID class.
 
-    JSON has always stored such values as strings or numbers, and processes of earlier versions read that.
+    Such values are stored as JSON strings or numbers.
     """
     return isinstance(value_type, type) and issubclass(value_type, (UUID, Enum))
 

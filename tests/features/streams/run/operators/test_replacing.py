@@ -78,7 +78,7 @@ async def test_a_jump_of_the_table_deletes_no_row(app: RedBroker, engine: Engine
 
 
 async def test_an_app_that_has_stored_no_replaced_rows_continues(app: RedBroker, engine: Engine) -> None:
-    """As after an update from 0.8.0: the table has its rows, and nothing else."""
+    """The stored table has its rows, and nothing else."""
     driver = Driver(engine, app, join_unmatched(app))
     await driver.start()
     await driver.send("rows", [("a", "old", 0)])

@@ -57,11 +57,11 @@ class Event(NamedTuple):
 
 
 class Run(NamedTuple):
-    """One start of the app. `is_of_0_9` leaves the state as that version does: without a word about the grace."""
+    """One start of the app. `stores_no_graces` leaves the state without a word about the grace."""
 
     grace_ms: int
     events: list[Event]
-    is_of_0_9: bool = False
+    stores_no_graces: bool = False
 
 
 @dataclass
@@ -92,13 +92,13 @@ def draw_runs(seed: int, topics: str = "a", *, may_go_back: bool = True) -> list
             stream_ms = max(used_times)
             horizon_ms = max(horizon_ms, stream_ms - grace_ms)
             events.append(Event(random.choice(topics), random.choice("xy"), time_ms, horizon_ms))
-        runs.append(Run(grace_ms, events, is_of_0_9=not runs and seed % 2 == 1))
+        runs.append(Run(grace_ms, events, stores_no_graces=not runs and seed % 2 == 1))
     runs[-1].events.append(Event("a", "end", END_MS, END_MS - graces_ms[-1]))
     return runs
 
 
 async def forget_graces(app: RedBroker, parts: list[str]) -> None:
-    """Remove what version 0.9 does not store."""
+    """Remove all that the stored state says about graces, except for the arguments of operations."""
     engine = app.connection.engine
     prefix = engine.settings.key_prefix
     for part in parts:
@@ -130,7 +130,7 @@ async def run_app(connection: Any, declare: Declare, runs: list[Run]) -> Outcome
             assert runner is not None
             tasks = list(runner.tasks.values())
             late_count += sum(count for (_, name), count in tasks[0].counts.total.items() if name == "late")
-            if run.is_of_0_9:
+            if run.stores_no_graces:
                 for task in tasks:
                     await task.close()
                 await forget_graces(app, [task.subtopology.name for task in tasks])
@@ -287,10 +287,10 @@ def test_a_record_that_came_out_alone_finds_no_partner_later(hours: int) -> None
     assert outcome.late_count == 1
 
 
-@pytest.mark.parametrize("is_of_0_9", [False, True])
-def test_a_join_finds_its_records_after_the_grace_has_grown_far_beyond_its_window(is_of_0_9: bool) -> None:
+@pytest.mark.parametrize("stores_no_graces", [False, True])
+def test_a_join_finds_its_records_after_the_grace_has_grown_far_beyond_its_window(stores_no_graces: bool) -> None:
     time_ms = START_MS + 12_345
-    runs = [Run(0, [Event("a", "x", time_ms, 0)], is_of_0_9), Run(STEP_MS, [Event("b", "x", time_ms, 0)])]
+    runs = [Run(0, [Event("a", "x", time_ms, 0)], stores_no_graces), Run(STEP_MS, [Event("b", "x", time_ms, 0)])]
     assert run_in_memory(declare_join("left", timedelta(seconds=1)), runs).results == [["x", time_ms, time_ms]]
 
 
@@ -301,8 +301,8 @@ def test_lookups_that_wait(seed: int) -> None:
         pairs = app.stream("a").join(rows, lambda a, b: [a, b], grace=grace, how="left")
         pairs.map(lambda key, pair: [key, *pair]).to("out")
 
-    # Version 0.9 does not describe the grace of a lookup.
-    runs = [run._replace(is_of_0_9=False) for run in draw_runs(seed, "ab", may_go_back=False)]
+    # The description does not have the grace of a lookup.
+    runs = [run._replace(stores_no_graces=False) for run in draw_runs(seed, "ab", may_go_back=False)]
     outcome = run_in_memory(declare, runs)
     expected = []
     for index, event in enumerate(outcome.events):
@@ -332,9 +332,9 @@ def test_windows_downstream_get_each_result_once(has_other_key: bool, seed: int)
     assert collect_last(outcome.results, "final") == totals
 
 
-@pytest.mark.parametrize("is_of_0_9", [False, True])
+@pytest.mark.parametrize("stores_no_graces", [False, True])
 @pytest.mark.parametrize("seed", [6, *in_long(*range(7, 20))])
-def test_windows_whose_input_is_delayed_for_longer_do_not_open_again(seed: int, is_of_0_9: bool) -> None:
+def test_windows_whose_input_is_delayed_for_longer_do_not_open_again(seed: int, stores_no_graces: bool) -> None:
     """Records without a partner come after the grace. Late ones come at once, with their old times."""
 
     def declare(app: RedBroker, grace: timedelta) -> None:
@@ -343,7 +343,7 @@ def test_windows_whose_input_is_delayed_for_longer_do_not_open_again(seed: int, 
         send_windows(both.group_by_key().windowed_by(tumbling(NEAR)).final().count())
 
     first, *others = draw_runs(seed, "aac", may_go_back=False)
-    outcome = run_in_memory(declare, [first._replace(is_of_0_9=is_of_0_9), *others])
+    outcome = run_in_memory(declare, [first._replace(stores_no_graces=stores_no_graces), *others])
     counts = collect_last(outcome.results, "final")
     assert sum(counts.values()) >= sum(event.is_in_time for event in outcome.events if event.topic == "a")
 

@@ -274,7 +274,7 @@ def test_a_dict_whose_keys_are_not_text_is_refused_with_the_fix() -> None:
             of(count).value.encode(value)
 
 
-def test_bytes_as_keys_stay_text_for_earlier_versions_and_their_state() -> None:
+def test_bytes_as_keys_stay_text_as_in_stored_state() -> None:
     assert of(count).key.encode(b"Rome") == b"Rome"
     assert of(count).key.decode(b"Rome") == "Rome"
 
@@ -296,7 +296,7 @@ async def test_a_key_that_is_not_text_in_an_internal_topic_does_not_stop_the_app
     app = RedBroker(application_id="devices")
     app.stream("events", partitions=1).group_by(lambda event: bytes([event]).hex()).count(store="events")
     async with app.test() as t:
-        await app.send_bytes("devices-repartition-1", b"255", key=b"\xff")  # of an earlier version
+        await app.send_bytes("devices-repartition-1", b"255", key=b"\xff")  # a key without a type
         await t.send("events", 255)
         assert [found async for found in app.query("events").items()] == [("\\xff", 1), ("ff", 1)]
 

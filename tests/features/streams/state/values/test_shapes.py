@@ -60,7 +60,7 @@ def test_an_enum_that_cannot_come_back_is_logged(caplog: pytest.LogCaptureFixtur
     assert "Level is stored as its value" in caplog.text
 
 
-async def test_only_state_keeps_a_uuid_so_keys_have_the_bytes_of_earlier_versions(app: RedBroker) -> None:
+async def test_only_state_keeps_a_uuid_so_keys_stay_plain_json(app: RedBroker) -> None:
     def once(value: Any, ctx: Any) -> None:
         if UUID(int=5) not in (ctx.state or []):
             ctx.state = [UUID(int=5)]
