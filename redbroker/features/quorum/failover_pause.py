@@ -14,9 +14,8 @@ from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.queries import ask, read_pairs
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import parse_address, parse_info
-from redbroker.features.quorum.changes import ask_voters, change_state, command_error, newest_state, parse_voters_target
+from redbroker.features.quorum.changes import change_state, command_error, newest_state, parse_voters_target
 from redbroker.features.quorum.cluster_node import SlotOwner, read_slot_owners
-from redbroker.features.quorum.rules.report import VoterStatus
 from redbroker.features.quorum.rules.state import QuorumState
 
 if TYPE_CHECKING:
@@ -51,21 +50,10 @@ async def pause_failover(settings: Settings) -> QuorumState:
         raise command_error(
             "Redis still selects the masters. fix: first `redbroker cluster adopt URL --voters VOTERS --finish`"
         )
-    target = parse_voters_target(settings)
-    obstacle = await _find_unfit_voter(state, target.seed_access) or await _find_unfit_copy(state, target.access)
+    obstacle = await _find_unfit_copy(state, parse_voters_target(settings).access)
     if obstacle:
         raise command_error(f"Move NO slots yet: {obstacle}")
     return await change_state(settings, lambda state: replace(state, failover_paused=True), "failovers are paused")
-
-
-async def _find_unfit_voter(state: QuorumState, access: Access) -> str:
-    """Return which voter may ignore the pause, and the fix; or an empty string."""
-    for voter, status in (await ask_voters(map(parse_address, state.voters.values()), access)).items():
-        if not isinstance(status, VoterStatus):
-            return f"the voter {voter} does not reply, and may be too old for a pause. fix: start it, or remove it"
-        if not status.can_pause:
-            return f"the voter {voter} is too old for a pause. fix: upgrade it"
-    return ""
 
 
 async def _find_unfit_copy(state: QuorumState, access: Access) -> str:

@@ -4,7 +4,7 @@
     PING                                             for health checks
     NODE                                             the name of its Kubernetes node, or an empty string
     STATUS                                           member, term, leader, newest entry; see `read_status`
-    STATUS digest                                    the same, and `current`, `can_pause`; state 0 if it has this digest
+    STATUS digest                                    the same, and `current`, 1; state 0 if it has this digest
     JOIN cluster_id voter state                      become a voter of a cluster; only if it belongs to none
     LEAVE cluster_id voter                           forget everything
     VOTE cluster_id voter term candidate quiet_ms    [1, entry term, version, state] or [0, term, leader]
@@ -78,7 +78,7 @@ class VoterServer:
                 *fields, state_json = self._build_status()
                 client_has_state = digest == compute_state_digest(state_json)
                 is_current = self._clock_ms() < self._current_until_ms
-                can_pause = True
+                can_pause = True  # other processes of a rolling update refuse `pause-failover` without this item
                 return [*fields, 0 if client_has_state else state_json, is_current, can_pause]
             case "JOIN", [cluster_id, voter, state]:
                 return await self._run_exclusively(self._join(_parse_member(cluster_id, voter), state))

@@ -16,7 +16,7 @@ from redbroker.features.quorum.port_access import PortAccess
 from redbroker.features.quorum.redis import discovery as voter_discovery
 from redbroker.features.quorum.rules.state import QuorumState, Shard
 from redbroker.features.quorum.rules.voter import compute_state_digest
-from redbroker.features.quorum.voter_port import CommandError, VoterPort
+from redbroker.features.quorum.voter_port import VoterPort
 from redbroker.settings.config import Settings
 from tests.support.background import running
 from tests.support.clusters import SLOTS, Cluster, a_master, a_sentinel
@@ -107,7 +107,6 @@ class FakeVoter:
         self.cluster_id = "c"
         self.version = 1
         self.current = True
-        self.old = False
         self.hangs = False
         self.asked = 0
         self.states_sent = 0
@@ -115,8 +114,6 @@ class FakeVoter:
     async def run(self, name: str, arguments: list[bytes]) -> Any:
         if name != "STATUS":
             return b"OK"
-        if self.old and arguments:
-            raise CommandError("ERR this is a voter of RedBroker, no Redis server")
         self.asked += 1
         if self.hangs:
             await asyncio.Event().wait()
@@ -124,8 +121,7 @@ class FakeVoter:
         state = QuorumState(self.cluster_id, {}, (Shard(master, (master,), {}),)).to_json()
         same = arguments == [compute_state_digest(state)]
         self.states_sent += not same
-        fields = [self.cluster_id, self.number, 1, "1:a", 0, 1, self.version, 0 if same else state]
-        return fields if self.old else [*fields, self.current]
+        return [self.cluster_id, self.number, 1, "1:a", 0, 1, self.version, 0 if same else state, self.current]
 
 
 @contextlib.asynccontextmanager
@@ -163,7 +159,7 @@ async def test_while_all_is_well_one_follower_is_asked_and_sends_no_state() -> N
 
 
 @pytest.mark.usefixtures("patient")
-@pytest.mark.parametrize(("name", "value"), [("current", False), ("old", True), ("hangs", True)])
+@pytest.mark.parametrize(("name", "value"), [("current", False), ("hangs", True)])
 async def test_all_voters_are_asked_if_a_follower_may_be_behind(name: str, value: bool) -> None:
     async with three_voters() as (target, (leader, *followers)):
         await discover(target)

@@ -10,7 +10,6 @@ from redbroker import RedBroker
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import StorageError
 from redbroker.features.quorum import copy_changes, failover_pause
-from redbroker.features.quorum.changes import ask_voters
 from tests.support.clusters import Cluster, is_moving, start_move
 from tests.support.command import Result, own_process
 from tests.support.notes import noted
@@ -127,29 +126,15 @@ def test_a_master_that_never_returns_is_replaced_if_the_loss_is_accepted(quorum:
     wait_until(lambda: replica.info("role") == "master")
 
 
-def test_a_voter_that_would_ignore_the_pause_prevents_it(quorum: Quorum, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def ask_old_voters(*args: object) -> dict[str, object]:
-        statuses = await ask_voters(*args)
-        return {voter: status._replace(can_pause=False) for voter, status in statuses.items()}
-
-    monkeypatch.setattr(failover_pause, "ask_voters", ask_old_voters)
-    with pytest.raises(StorageError, match="too old"):
-        asyncio.run(failover_pause.pause_failover(quorum.settings))
-    assert not quorum.state().failover_paused
-
-
 def assert_rejects_pause(quorum: Quorum, reason: str) -> None:
     with pytest.raises(StorageError, match=reason):
         asyncio.run(failover_pause.pause_failover(quorum.settings))
     assert not quorum.state().failover_paused
 
 
-def test_a_missing_voter_prevents_the_pause_because_it_may_be_too_old() -> None:
+def test_a_majority_of_the_voters_is_enough_for_the_pause() -> None:
     with a_quorum(2, 2, 3, 2, redis_cluster=True) as quorum:
-        voter = quorum.voters[0]
-        voter.kill()
-        assert_rejects_pause(quorum, f"{voter.address} does not reply")
-        voter.start()
+        quorum.voters[0].kill()
         assert asyncio.run(failover_pause.pause_failover(quorum.settings)).failover_paused
 
 
@@ -164,7 +149,7 @@ def test_a_master_that_would_return_with_older_data_prevents_the_pause(quorum: Q
 
 def test_no_pause_begins_that_could_not_be_ended(quorum: Quorum) -> None:
     [replica] = quorum.replicas(TARGET)
-    replica.command("ACL", "SETUSER", "default", "-cluster|info")  # as in the rules of 0.10 for voters
+    replica.command("ACL", "SETUSER", "default", "-cluster|info")
     assert_rejects_pause(quorum, "rejected CLUSTER INFO.*--redis-acl voter")
     replica.kill()
     assert_rejects_pause(quorum, f"{replica.address} does not reply")

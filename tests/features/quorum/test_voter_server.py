@@ -138,7 +138,7 @@ async def test_a_change_ends_although_its_client_disconnects(voter: VoterServer)
 async def test_a_state_is_sent_only_to_those_who_lack_it(voter: VoterServer) -> None:
     await run(voter, "JOIN c1 2", STATE)
     plain = ["c1", 2, 0, "", 0, 0, 1, STATE.decode()]
-    assert await run(voter, "STATUS") == plain, "workers up to 0.6 need exactly these"
+    assert await run(voter, "STATUS") == plain
     assert await run(voter, "STATUS other") == [*plain, False, True]
     assert await run(voter, "STATUS", compute_state_digest(STATE.decode())) == [*plain[:-1], 0, False, True]
 

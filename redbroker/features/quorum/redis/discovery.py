@@ -38,13 +38,11 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
     known_state = last_status.entry.state if last_status else ""
     async with connected(address, access, timeout_s) as connection, asyncio.timeout(timeout_s):
         (reply,) = await connection.ask(("STATUS", compute_state_digest(known_state)))
-        if isinstance(reply, ReplyError):  # up to version 0.6, STATUS takes no digest
-            (reply,) = await connection.ask(("STATUS",))
     if isinstance(reply, ReplyError):
         raise StorageError(ErrorCode.INVALID_CONFIG, f"{address} is no voter. fix: name the ports of the voters")
     if isinstance(reply, Exception):
         raise reply
-    cluster_id, voter, term, leader, silent_ms, entry_term, version, state, *optional_fields = reply
+    cluster_id, voter, term, leader, silent_ms, entry_term, version, state, is_current, *_ = reply
     is_unchanged = state == 0  # the voter omits a state that has the digest in the request
     status = VoterStatus(
         cluster_id=cluster_id.decode(),
@@ -53,8 +51,7 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
         leader=leader.decode(),
         silent_ms=silent_ms,
         entry=Entry(entry_term, version, known_state if is_unchanged else state.decode()),
-        current=optional_fields[:1] == [1],  # older voters do not send these flags
-        can_pause=optional_fields[1:2] == [1],
+        current=bool(is_current),
     )
     if len(_statuses) >= VOTERS_MAX:
         _statuses.clear()

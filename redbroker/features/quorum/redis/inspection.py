@@ -33,12 +33,12 @@ async def inspect_voters(report: QuorumReport, target: Target) -> list[Finding]:
 
 
 async def _read_node_name(voter: str, access: Access) -> str:
-    """Return the Kubernetes node of the voter `host:port`, or an empty string. Voters up to 0.9 do not report it."""
+    """Return the Kubernetes node of the voter `host:port`, or an empty string."""
     try:
-        (node_name,) = await ask(parse_address(voter), access, ("NODE",), timeout_s=REPLICA_TIMEOUT_S, optional=1)
+        (node_name,) = await ask(parse_address(voter), access, ("NODE",), timeout_s=REPLICA_TIMEOUT_S)
     except OSError, KafkaError:
         return ""
-    return bytes(node_name or b"").decode()
+    return bytes(node_name).decode()
 
 
 async def _read_clock(name: str, access: Access) -> float | str:

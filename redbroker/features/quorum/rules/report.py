@@ -24,9 +24,7 @@ class VoterStatus(NamedTuple):
     """The time since the leader has stored something there."""
     entry: Entry
     current: bool = False
-    """It has just confirmed a heartbeat, so other voters are unlikely to know more. Voters up to 0.6 do not say it."""
-    can_pause: bool = False
-    """It obeys `QuorumState.failover_paused`. Voters up to 0.10 do not."""
+    """It has just confirmed a heartbeat, so other voters are unlikely to know more."""
 
     @property
     def state(self) -> QuorumState | None:

@@ -152,7 +152,7 @@ class QuorumState:
 
     @classmethod
     def from_json(cls, state_json: str | bytes) -> QuorumState:
-        """Build a state from the JSON that `to_json` has returned. Fields that an older version lacks get defaults."""
+        """Build a state from the JSON that `to_json` has returned. Fields that it lacks get defaults."""
         fields: dict[str, Any] = json.loads(state_json)
         return cls(
             cluster_id=fields["cluster_id"],
