@@ -4,6 +4,7 @@ import ast
 import importlib
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -102,7 +103,7 @@ def metrics() -> Iterator[tuple[str, str, str]]:
 def written(write: object) -> Iterator[tuple[str, str, str]]:
     """What a function writes for an empty cluster. This finds the names that it takes from a table."""
     assert callable(write)
-    arguments = {name: MagicMock() for name in inspect.signature(write).parameters}
+    arguments = {name: MagicMock() for name in inspect.signature(write, annotation_format=Format.STRING).parameters}
     write(**arguments)
     return appended(arguments["text"])
 

@@ -10,7 +10,7 @@ from typing import Any
 from docs.docstrings import fenced, markdown, page, prose, table
 from docs.sdk_settings import MAIN, format_type
 from redbroker.app.earlier_attributes import ATTRIBUTES
-from tests.interface.sdk import INTERNAL, Field, Public, everything
+from tests.interface.sdk import INTERNAL, Field, Public, everything, read_signature
 
 LATE_MODULE = re.compile(r"\b(handlers|jobs|sets|streams)\.(?=[A-Z])")
 """Annotations name the classes of features through modules that are imported late. Users do not."""
@@ -179,8 +179,8 @@ def find_async_class(public: Public, method: str) -> Public | None:
     async_class = next(other for other in list_public() if other.name == name)
     if method not in async_class.members:
         return None
-    blocking_signature = str(inspect.signature(public.members[method]))
-    async_signature = str(inspect.signature(async_class.members[method]))
+    blocking_signature = str(read_signature(public.members[method]))
+    async_signature = str(read_signature(async_class.members[method]))
     return async_class if blocking_signature == async_signature.replace("AsyncIterator", "Iterator") else None
 
 
@@ -204,7 +204,7 @@ source_of = functools.cache(inspect.getsource)
 
 def signature(name: str, value: Any, *, bound: bool = False) -> str:
     """A signature as in the code: on one line, or with a line for each parameter."""
-    found = inspect.signature(value)
+    found = read_signature(value)
     parameters = [
         each.replace(annotation=shown(each.annotation, is_type=True), default=shown(each.default))
         for each in found.parameters.values()
@@ -213,6 +213,7 @@ def signature(name: str, value: Any, *, bound: bool = False) -> str:
         "" if inspect.isclass(value) or found.return_annotation is found.empty else f" -> {found.return_annotation}"
     )
     result = LATE_MODULE.sub("", result)
+    result = re.sub(r"Coroutine\[Any, Any, (.*)\]", r"\1", result)  # a function that is only marked as async
     words = [LATE_MODULE.sub("", str(parameter)) for parameter in parameters]
     kinds = [each.kind for each in parameters]
     if inspect.Parameter.KEYWORD_ONLY in kinds and inspect.Parameter.VAR_POSITIONAL not in kinds:

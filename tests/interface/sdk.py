@@ -1,7 +1,6 @@
 """What Python programs use: functions, and classes with their methods and fields."""
 
 import ast
-import asyncio
 import enum
 import functools
 import importlib
@@ -9,6 +8,7 @@ import inspect
 import re
 import sys
 import textwrap
+from annotationlib import Format
 from collections.abc import Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -198,7 +198,7 @@ def find_public_attributes(cls: type) -> set[str]:
     names: set[str] = set()
     for base in cls.__mro__:
         if base.__module__.partition(".")[0] == package:
-            names.update(vars(base), inspect.get_annotations(base))
+            names.update(vars(base), read_annotations(base))
             names.update(_find_assigned_by_class(base.__module__).get(base.__name__, ()))
     return {name for name in names if not name.startswith("_")}
 
@@ -231,13 +231,13 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
         if base.__module__.startswith("redbroker"):
             if "__init__" in vars(base) and "<string>" not in base.__init__.__code__.co_filename:
                 found = {name: Field(kind, base.__module__) for name, kind in _assigned(base.__init__).items()} | found
-            kinds = inspect.get_annotations(base)
+            kinds = read_annotations(base)
             found |= {name: Field(_text(kind), base.__module__) for name, kind in kinds.items()}
             for name, value in vars(base).items():
                 if isinstance(value, property):
-                    found[name] = Field(_text(value.fget.__annotations__.get("return")), base.__module__)
+                    found[name] = Field(_text(read_annotations(value.fget).get("return")), base.__module__)
                 elif isinstance(value, functools.cached_property):
-                    found[name] = Field(_text(value.func.__annotations__.get("return")), base.__module__)
+                    found[name] = Field(_text(read_annotations(value.func).get("return")), base.__module__)
                 elif callable(value) or isinstance(value, classmethod | staticmethod):
                     found[name] = value
     internal = INTERNAL.get(cls.__name__, "").split()
@@ -260,16 +260,26 @@ def _assigned(init: Any) -> dict[str, str]:
     return found
 
 
+def read_annotations(value: Any) -> dict[str, str]:
+    """Return the annotations of a class or function as the code writes them."""
+    return inspect.get_annotations(value, format=Format.STRING)
+
+
+def read_signature(value: Any) -> inspect.Signature:
+    """Return a signature whose annotations are as the code writes them."""
+    return inspect.signature(value, annotation_format=Format.STRING)
+
+
 def _signature(value: Any, *, bound: bool = False) -> str:
     value = getattr(value, "__func__", value)
-    found = inspect.signature(value)
+    found = read_signature(value)
     bare = [each.replace(annotation=inspect.Parameter.empty) for each in found.parameters.values()][bound:]
     shown = str(found.replace(parameters=bare, return_annotation=inspect.Signature.empty))
     shown = re.sub(r"<class '(?:\w+\.)*(\w+)'>", r"\1", shown).replace("typing.", "")
     result = found.return_annotation
     if inspect.isclass(value) or result is inspect.Signature.empty:
         return shown
-    return f"{shown} -> {'await ' * asyncio.iscoroutinefunction(value)}{_text(result)}"
+    return f"{shown} -> {'await ' * inspect.iscoroutinefunction(value)}{_text(result)}"
 
 
 def _text(annotation: Any) -> str:
@@ -287,7 +297,7 @@ def _returned(value: Any) -> Iterator[type]:
     """The classes that a function returns, or that a field has."""
     if not isinstance(value, Field):
         function = inspect.unwrap(getattr(value, "__func__", value))
-        value = Field(str(getattr(function, "__annotations__", {}).get("return")), function.__module__)
+        value = Field(read_annotations(function).get("return", ""), function.__module__)
     for name in re.findall(r"\w+", value.kind):
         home = _imports(value.module).get(name, value.module)
         found = getattr(sys.modules.get(home) or importlib.import_module(home), name, None)
