@@ -14,10 +14,10 @@ from datetime import timedelta
 from typing import Any
 
 import uvloop
-from redbroker.app.streams.runner import StreamRunner
 
 from bench.clients.orders import WINDOW_MS
 from redbroker import RedBroker, TopicPartition, tumbling
+from redbroker.features.streams.app.runner import StreamRunner
 
 SESSION_MS = 3_000
 start_tasks = StreamRunner.on_assigned

@@ -4,11 +4,10 @@ import random
 import time
 from typing import Any
 
-from redbroker.operations.trace.query import Query
-from redbroker.operations.trace.search import Budget, open_search
-
 from bench.clients import run
 from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.trace.query import Query
+from redbroker.admin.trace.search import Budget, open_search
 from redbroker.base.errors import value_or_raise
 from redbroker.base.types import split_into_chunks
 from redbroker.engine import Engine

@@ -14,7 +14,6 @@ import sys
 import threading
 from pathlib import Path
 
-from tests.system.faults import earlier_layout  # noqa: F401
 from tests.system.faults.history import History
 from tests.system.faults.place import ON_PURPOSE, REMOTE, Place
 

@@ -21,12 +21,14 @@ from typing import Any, Literal
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.base.errors import KafkaError
+from redbroker.client.remote.engine import RemoteEngine
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import Delivery, ShareReader
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, SharePartition, ShareState
+from redbroker.features.jobs.remote.reader import WorkerReader
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.apps import instance_of
@@ -107,8 +109,6 @@ def engine_of(place: Place) -> AbstractAsyncContextManager[Any]:
     settings = Settings(storage_url=place.url, replicas=1)
     if place.direct:
         return Engine.open(settings)
-    from redbroker.remote.engine import RemoteEngine  # earlier versions lack it
-
     return RemoteEngine.of_url(settings, place.name)
 
 
@@ -347,11 +347,7 @@ def record_fetches(place: Place) -> LockEnds:
 
     A handler cannot see when its job was locked. In a simulation, all members share the reader's class.
     """
-    reader_class: Any = ShareReader
-    if not place.direct:
-        from redbroker.remote.queues.reader import WorkerReader  # earlier versions lack it
-
-        reader_class = WorkerReader
+    reader_class: Any = ShareReader if place.direct else WorkerReader
     read_jobs = reader_class.read
     lock_ends: LockEnds = {}
     LOCK_ENDS.set(lock_ends)

@@ -11,10 +11,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from redbroker.machines.producer_epoch import ProducerEpoch
-
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import Api, end_txn, init_producer_id, list_groups, list_offsets, offset_fetch, produce
+from redbroker.engine.rules.producer_epoch import ProducerEpoch
 from tests.support.raw import framed
 from tests.support.worker import a_batch, request_frame, response_of
 from tests.system.faults.history import payload

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from redbroker import Admin, Producer, RedBroker, Retry
-from tests.system.stored.cluster import HAS_ALL, KEPT_MS, WAIT_S, YEAR_2020_MS
+from redbroker import Admin, Job, Producer, RedBroker, Retry, hopping, session, sliding, tumbling
+from tests.system.stored.cluster import KEPT_MS, WAIT_S, YEAR_2020_MS
 
 MINUTE = timedelta(minutes=1)
 KEPT = timedelta(milliseconds=KEPT_MS)
@@ -45,8 +45,8 @@ async def until(is_true: Callable[[], Awaitable[bool]]) -> None:
 
 
 async def settled(app: Any) -> None:
-    """Wait until the only queue, or the streams, have nothing to do. Up to 0.7.0, the app itself had its runners."""
-    [runner] = (app._host.instance if hasattr(app, "_host") else app).runners
+    """Wait until the only queue, or the streams, have nothing to do."""
+    [runner] = app._host.instance.runners
     await until(runner.is_settled)
 
 
@@ -136,8 +136,6 @@ async def lock_jobs(storage: str) -> None:
 
 async def finish_jobs(storage: str) -> dict[str, Any]:
     """Continue with the queue."""
-    from redbroker import Job
-
     sender, sent = jobs(storage)
     app, queue = jobs(storage)
     ran: list[str] = []
@@ -204,7 +202,6 @@ async def finish_calls(storage: str) -> list[Any] | None:
 
 def shop(storage: str) -> RedBroker:
     """Streams with state of every kind."""
-    from redbroker import hopping, session, sliding, tumbling
 
     def stamp(value: dict[str, Any]) -> int:
         return YEAR_2020_MS + value["s"] * 1000
@@ -310,18 +307,16 @@ def topics(*, has_all: bool) -> tuple[str, ...]:
 async def begin(storage: str) -> None:
     """The first half: work that is not finished."""
     async with Admin(storage) as admin:
-        for name in (*topics(has_all=HAS_ALL), *(TABLES if HAS_ALL else ())):
+        for name in (*TOPICS, *TABLES):
             configs = {"cleanup.policy": "compact"} if name in TABLES else {"retention.ms": "-1"}
             if name == "copies":
                 configs["mirror.source"] = "127.0.0.1:1"
             await admin.create_topic(name, partitions=2, configs=configs)
-    if HAS_ALL:
-        await process(storage, 0)
-        await leave_outputs(storage)
-        await run("tests.system.stored.apps", storage)  # it kills itself
-        await leave_jobs(storage)
-    if hasattr(RedBroker, "job"):
-        await leave_calls(storage)
+    await process(storage, 0)
+    await leave_outputs(storage)
+    await run("tests.system.stored.apps", storage)  # it kills itself
+    await leave_jobs(storage)
+    await leave_calls(storage)
     await handle(storage, range(6), set(range(6)))
 
 

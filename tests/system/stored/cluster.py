@@ -33,15 +33,13 @@ from confluent_kafka import (
     TopicPartition,
 )
 
-import redbroker
 from examples.processes import Process
+from redbroker.engine import Engine
+from redbroker.engine.audit.stored_audit import Part
+from redbroker.engine.keys import MetaKeys
+from redbroker.settings.config import Settings
 from tests.system.stored import streams_group
-from tests.system.stored.streams_group import HAS_STREAMS_GROUPS
 
-SCRIPTS = {path.stem for path in Path(redbroker.__file__).parent.glob("**/lua/*.lua")}
-HAS_ALL = "Job" in dir(redbroker)
-"""Whether it is f633b629 or later. Its predecessors have no transactions, users, tiered topics, queues and streams."""
-HAS_AUDIT = HAS_ALL and "store_audit" in SCRIPTS
 KEPT_MS = 30 * 365 * 86_400_000
 """By default, offsets and producers would expire while a fixture lies in the repository. They still expire if a later
 version reads their time as 0, or in another unit.
@@ -94,13 +92,9 @@ def a_worker(storage: str, bucket: Path, kept_ms: int = KEPT_MS) -> Iterator[Pro
     """A worker. By default, it deletes nothing that has no time limit of its own."""
     settings = {**SETTINGS, "OFFSETS_RETENTION_MINUTES": kept_ms // 60_000}
     words = ["worker", "--storage", storage]
-    if HAS_ALL:
-        settings |= LATER_SETTINGS | {"TIER_URL": f"file://{bucket}"}
-        words += ["--listener", "open=plaintext://127.0.0.1:0", "--listener", "login=sasl_plaintext://127.0.0.1:0"]
-    else:
-        words += ["--port", "0"]
-    if HAS_STREAMS_GROUPS:
-        settings |= {"GROUP_STREAMS_SESSION_TIMEOUT_MS": 300_000, "GROUP_STREAMS_INITIAL_REBALANCE_DELAY_MS": 0}
+    settings |= LATER_SETTINGS | {"TIER_URL": f"file://{bucket}"}
+    words += ["--listener", "open=plaintext://127.0.0.1:0", "--listener", "login=sasl_plaintext://127.0.0.1:0"]
+    settings |= {"GROUP_STREAMS_SESSION_TIMEOUT_MS": 300_000, "GROUP_STREAMS_INITIAL_REBALANCE_DELAY_MS": 0}
     variables = {f"REDBROKER_{name}": str(value) for name, value in settings.items()}
     os.environ.update(variables)  # the first versions of Process have no argument for it
     try:
@@ -162,30 +156,21 @@ def fill(worker: Process, storage: str) -> None:
     """Write everything that a cluster can have."""
     address = worker.address
     admin = an_admin(address)
-    topics = TOPICS | (LATER_TOPICS if HAS_ALL else {})
+    topics = TOPICS | LATER_TOPICS
     configs = {name: {"retention.ms": "-1"} | each for name, (_, each) in topics.items()}
     done(admin.create_topics([kafka.NewTopic(name, each[0], 1, config=configs[name]) for name, each in topics.items()]))
     fill_logs(address, admin)
     fill_groups(address, admin)
     repeat(address, 7)
-    if HAS_ALL:
-        fill_transactions(address)
-        fill_security(admin, storage)
-    if HAS_STREAMS_GROUPS:
-        streams_group.fill(address)
-    if HAS_AUDIT:
-        fill_audit(worker, storage)
-    if "forget_worker" in SCRIPTS:
-        asyncio.run(fill_workers(storage))
+    fill_transactions(address)
+    fill_security(admin, storage)
+    streams_group.fill(address)
+    fill_audit(worker, storage)
+    asyncio.run(fill_workers(storage))
 
 
 async def fill_workers(storage: str) -> None:
     """A worker that was stopped, and missing ones. Each later worker on a new port replaces one of them."""
-    from redbroker.config import Settings
-
-    from redbroker.engine import Engine
-    from redbroker.engine.keys import MetaKeys
-
     async with Engine.open(Settings(storage_url=storage)) as engine:
         await engine.workers.register("127.0.0.1", 1)
         await engine.workers.deregister()
@@ -222,20 +207,16 @@ def fill_logs(address: str, admin: Any) -> None:
     done(admin.create_topics([kafka.NewTopic("again", 2, 1, config={"retention.ms": "-1"})]))
     done(admin.create_partitions([kafka.NewPartitions("g", 3)]))
     send(Producer(client(address)), "again", [b"second life"])
-    if HAS_ALL:
-        for number in range(5):  # each is a batch, so Redis keeps only the last one
-            send(producer, "tiered", [b"%d" % number] * 10)
+    for number in range(5):  # each is a batch, so Redis keeps only the last one
+        send(producer, "tiered", [b"%d" % number] * 10)
     configure(
         admin, kafka.ResourceType.BROKER, a_node(admin), {"message.max.bytes": "3000000", "log.retention.ms": "-1"}
     )
     configure(admin, kafka.ResourceType.TOPIC, "meta", {"min.insync.replicas": "1", "segment.ms": "100000"})
-    if HAS_ALL:
-        configure(admin, kafka.ResourceType.GROUP, "g", {"consumer.session.timeout.ms": "50000"})
-    if "line_up" in SCRIPTS:
-        configure(admin, kafka.ResourceType.GROUP, "g", {"queue.dlq": "x", "queue.dlq.trusted": "false"})
-    if "announce_rules" in SCRIPTS:
-        rules = {"num.partitions": "3", "memory.refuse.share": "0.9"}
-        configure(admin, kafka.ResourceType.BROKER, a_node(admin), rules)
+    configure(admin, kafka.ResourceType.GROUP, "g", {"consumer.session.timeout.ms": "50000"})
+    configure(admin, kafka.ResourceType.GROUP, "g", {"queue.dlq": "x", "queue.dlq.trusted": "false"})
+    rules = {"num.partitions": "3", "memory.refuse.share": "0.9"}
+    configure(admin, kafka.ResourceType.BROKER, a_node(admin), rules)
 
 
 def configure(admin: Any, kind: Any, name: str, values: dict[str, str]) -> None:
@@ -537,10 +518,6 @@ def read_security(worker: Process, admin: Any) -> dict[str, Any]:
 
 def read_audit(storage: str) -> dict[str, Any]:
     """The lines of each part of the audit log that has some. Workers add lines, so read them before one starts."""
-    from redbroker.config import Settings
-
-    from redbroker.engine import Engine
-    from redbroker.engine.audit.stored_audit import Part
 
     async def read_parts() -> dict[str, Any]:
         async with Engine.open(Settings(storage_url=storage)) as engine:
@@ -561,7 +538,7 @@ def end_open(address: str) -> None:
 def finish(worker: Process, outputs: tuple[str, ...], *, has_all: bool) -> dict[str, Any]:
     """Write to what an earlier version has left, and return what clients see then."""
     address = worker.address
-    facts = streams_group.resume(address) if HAS_STREAMS_GROUPS else {}
+    facts = streams_group.resume(address)
     facts["repeated"] = repeat(address, 9)
     producer = Producer(client(address, linger_ms=5))
     written = sorted(TOPICS.keys() - {"expired", "gone"})

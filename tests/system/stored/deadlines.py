@@ -1,11 +1,10 @@
-"""Delayed events that wait in Redis, in transactions and in an outbox. Releases up to 0.11 have none."""
+"""Delayed events that wait in Redis, in transactions and in an outbox."""
 
 import asyncio
 import os
 import signal
 import sys
 from datetime import UTC, datetime, timedelta
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +12,12 @@ import sqlalchemy
 
 from redbroker import Context, Producer, RedBroker, outbox_tables
 from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.reports.catalog import TOPIC_DELAYED_EVENTS
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.system.stored.apps import run, until
 from tests.system.stored.repairs import create_uncompared_topics
 
-HAS_DELAYED_EVENTS = find_spec("redbroker.engine.log.delayed_events") is not None
 DATABASE = "deadlines.db"
 TOPICS = ("deadlines", "reminders")
 """A producer sends to the first, and an outbox to the second."""
@@ -99,8 +98,6 @@ async def begin(storage: str, folder: Path) -> None:
 
 async def load_waiting(engine: Engine, topic: str) -> dict[str, Any]:
     """Return how many events wait in a topic, and when the next one is due."""
-    from redbroker.admin.reports.catalog import TOPIC_DELAYED_EVENTS
-
     [row] = await OverRedis(engine).load_report(TOPIC_DELAYED_EVENTS, topic)
     return {name: value for name, value in row.items() if name in ("count", "overdue", "next_due_ms", "undecided")}
 

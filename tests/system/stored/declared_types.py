@@ -1,21 +1,21 @@
-"""The types of services that have stopped, as `redbroker check` finds them. Releases up to 0.11 store none."""
+"""The types of services that have stopped, as `redbroker check` finds them."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from importlib.util import find_spec
 from typing import Any, Literal
 from uuid import UUID
 
 from redbroker import RedBroker
 from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.reports.catalog import DECLARATIONS
+from redbroker.app.checking.check import check_app
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.system.stored.apps import until
 from tests.system.stored.repairs import create_topics
 
-HAS_TYPES = find_spec("redbroker.engine.reports.declarations") is not None
 EXPIRING_KEYS = tuple(
     f"rb:{{meta}}:activity_{part}{suffix}".encode()
     for part in ("declarations", "shapes", "senders")
@@ -84,7 +84,6 @@ def build_service(storage: str, name: str, types: Mapping[str, Any], *, reads: b
 
 async def begin(storage: str, engine: Engine) -> None:
     """Run a sender, and a reader that also sends, until their types are stored."""
-    from redbroker.admin.reports.catalog import DECLARATIONS
 
     async def is_stored() -> bool:
         report = await OverRedis(engine).load_report(DECLARATIONS, topics=",".join(STORED_TYPES))
@@ -104,8 +103,6 @@ async def begin(storage: str, engine: Engine) -> None:
 
 async def read(storage: str) -> list[str]:
     """Check a new reader and a new sender. Call it before any app runs, because that deletes types that are too old."""
-    from redbroker.app.checking.check import check_app
-
     lines = []
     for role in ("reader", "sender"):
         app = build_service(storage, "kiosk", NEW_TYPES, reads=role == "reader")

@@ -1,4 +1,4 @@
-"""Streams with busy keys, typed state, a renamed store, and records that fail. Releases up to 0.7 have none."""
+"""Streams with busy keys, typed state, a renamed store, and records that fail."""
 
 import json
 from enum import Enum
@@ -6,12 +6,12 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from redbroker.admin.reports.streams import snapshot
-from redbroker.streams.state.stores.parts import WHOLE_BYTES
 
 from redbroker import Admin, KafkaError, Producer, RedBroker
-from redbroker.admin.reports import applications
 from redbroker.engine import Engine
+from redbroker.features.streams.admin.applications import load_application
+from redbroker.features.streams.admin.reports import snapshot
+from redbroker.features.streams.state.stores.parts import WHOLE_BYTES
 from tests.system.stored.apps import settled, until
 from tests.system.stored.cluster import YEAR_2020_MS
 
@@ -64,8 +64,7 @@ async def block(storage: str, source: str | None) -> None:
 
 
 async def state_of(engine: Engine) -> dict[str, Any]:
-    load = getattr(applications, "load_application", None) or applications.described  # this also runs with 0.8.0
-    return await snapshot(engine, await load(engine, "depot"))
+    return await snapshot(engine, await load_application(engine, "depot"))
 
 
 async def begin(storage: str, engine: Engine) -> None:

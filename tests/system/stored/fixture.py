@@ -28,6 +28,7 @@ from typing import Any
 from examples.processes import Process
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from tests.support.quorum import a_quorum
 from tests.system.stored import (
     apps,
     cluster,
@@ -76,79 +77,58 @@ def make(archive: Path) -> None:
         data = folder / "data"
         bucket = folder / "bucket"
         storage = f"embedded:{data}"
-        has_all = cluster.HAS_ALL
         with cluster.a_worker(storage, bucket) as worker:
             cluster.fill(worker, storage)
         with cluster.a_worker(storage, bucket) as worker:  # the server has restarted, so leader epochs begin
             cluster.send(cluster.Producer(cluster.client(worker.address)), "orders", [b"after a restart"])
-            if repairs.HAS_REPAIRS:
-                repairs.begin(storage, folder)
-                resets.begin(storage, folder)
-            if skipped.HAS_SKIPPED:
-                skipped.begin(storage)
-            if problems.HAS_PROBLEMS:
-                problems.begin(storage)
-            if stream_waits.HAS_WAITS:
-                stream_waits.begin(storage)
+            repairs.begin(storage, folder)
+            resets.begin(storage, folder)
+            skipped.begin(storage)
+            problems.begin(storage)
+            stream_waits.begin(storage)
             asyncio.run(begin_apps(storage, folder))
-            if has_all:
-                cluster.until_tiered(storage)
-                cluster.begin_transaction(worker.address, "expiring", "expired", timeout_ms=10_000)
-        if deadlines.HAS_DELAYED_EVENTS:
-            asyncio.run(deadlines.begin(storage, folder))
-        if has_all:
-            from tests.support.quorum import a_quorum
-
-            with a_quorum() as quorum:
-                shutil.copytree(quorum.voters[0].directory, folder / "voter")
+            cluster.until_tiered(storage)
+            cluster.begin_transaction(worker.address, "expiring", "expired", timeout_ms=10_000)
+        asyncio.run(deadlines.begin(storage, folder))
+        with a_quorum() as quorum:
+            shutil.copytree(quorum.voters[0].directory, folder / "voter")
         [base] = (data / "appendonlydir").glob("*.base.rdb")
         assert base.stat().st_size < REWRITTEN_BYTES
         with tarfile.open(archive, "w:xz") as packed:
             for part in folder.iterdir():
                 packed.add(part, part.name)
-            audit = {"audit": cluster.read_audit(storage)} if cluster.HAS_AUDIT else {}
-            reports = {"losses": asyncio.run(losses.read(storage))} if losses.HAS_LOSSES else {}
-            marks = {"outbox_marks": asyncio.run(outbox_marks.read(storage))} if outbox_marks.HAS_MARKS else {}
-            members = {"labels": asyncio.run(labels.read(storage))} if labels.HAS_LABELS else {}
-            types = {"types": asyncio.run(declared_types.read(storage))} if declared_types.HAS_TYPES else {}
+            facts = {
+                "folder": str(folder),
+                "has_all": True,  # the first fixtures have no transactions, users, tiered topics, queues and streams
+                "audit": cluster.read_audit(storage),
+                "losses": asyncio.run(losses.read(storage)),
+                "outbox_marks": asyncio.run(outbox_marks.read(storage)),
+                "labels": asyncio.run(labels.read(storage)),
+                "types": asyncio.run(declared_types.read(storage)),
+            }
             with cluster.a_worker(storage, bucket) as worker:
-                facts = (
-                    audit | reports | read(worker, has_all=has_all) | finish(worker, storage, folder, has_all=has_all)
-                )
-            (folder / "facts.json").write_text(
-                json.dumps({"folder": str(folder), "has_all": has_all, **marks, **members, **types, **facts})
-            )
+                facts |= read(worker, has_all=True)
+                facts |= finish(worker, storage, folder, has_all=True)
+            (folder / "facts.json").write_text(json.dumps(facts))
             packed.add(folder / "facts.json", "facts.json")
 
 
 async def begin_apps(storage: str, folder: Path) -> None:
     """Those of `apps` are last: the locks and delays of their jobs must not end before the worker stops."""
     async with Engine.open(Settings(storage_url=storage)) as engine:
-        if losses.HAS_LOSSES:
-            await losses.fill(engine)
-        if outbox_marks.HAS_MARKS:
-            await outbox_marks.fill(engine)
-        if routes.HAS_COPIES:
-            await routes.begin(storage)
-            await seats.begin(storage)
-        if limits.HAS_LIMITS:
-            await limits.begin(storage, engine)
-        if job_sets.HAS_SETS:
-            await job_sets.begin(storage)
-        if weather.HAS_SUMMARIES:
-            await weather.begin(storage)
-        if job_options.HAS_OPTIONS:
-            await job_options.begin(storage, engine, folder)
-        if waiting_keys.HAS_NOTES:
-            await waiting_keys.begin(storage)
-        if job_turns.HAS_TURNS:
-            await job_turns.begin(storage)
-        if questions.HAS_REQUESTS:
-            await questions.begin(storage)
-        if journal.HAS_JOURNALS:
-            await journal.begin(storage)
-        if declared_types.HAS_TYPES:
-            await declared_types.begin(storage, engine)
+        await losses.fill(engine)
+        await outbox_marks.fill(engine)
+        await routes.begin(storage)
+        await seats.begin(storage)
+        await limits.begin(storage, engine)
+        await job_sets.begin(storage)
+        await weather.begin(storage)
+        await job_options.begin(storage, engine, folder)
+        await waiting_keys.begin(storage)
+        await job_turns.begin(storage)
+        await questions.begin(storage)
+        await journal.begin(storage)
+        await declared_types.begin(storage, engine)
         await depot.begin(storage, engine)
         await mailing.begin(storage, engine, folder)
     await apps.begin(storage)
@@ -178,10 +158,10 @@ def read(worker: Process, *, has_all: bool) -> Any:
 
 def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any:
     """Finish everything, and return what it was."""
-    is_after_0_7 = (folder / "service.db").exists()
+    has_service = (folder / "service.db").exists()
 
     async def finish_apps() -> dict[str, Any]:
-        if not is_after_0_7:
+        if not has_service:
             return await apps.finish(storage, has_all=has_all)
         async with Engine.open(Settings(storage_url=storage)) as engine:
             others, of_depot, of_mailing = await asyncio.gather(
@@ -223,7 +203,7 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
     if (folder / repairs.DATABASE).exists():
         finished["repairs"] = repairs.finish(storage, folder)
         finished["resets"] = resets.finish(storage)
-    outputs = apps.topics(has_all=has_all) + (depot.OUTPUTS if is_after_0_7 else ())
+    outputs = apps.topics(has_all=has_all) + (depot.OUTPUTS if has_service else ())
     return as_json({"apps": finished, "cluster": cluster.finish(worker, outputs, has_all=has_all)})
 
 

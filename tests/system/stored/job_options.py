@@ -6,7 +6,6 @@ from collections import deque
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
-from importlib.util import find_spec
 from ipaddress import ip_address, ip_interface, ip_network
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
@@ -16,10 +15,10 @@ import sqlalchemy
 
 from redbroker import Job, RedBroker, outbox_tables
 from redbroker.engine import Engine
+from redbroker.features.jobs.storage.limits import Limit
 from tests.system.stored.apps import IN_2100, KEPT, until
 from tests.system.stored.cluster import WAIT_S
 
-HAS_OPTIONS = find_spec("redbroker.jobs") is not None and find_spec("redbroker.jobs.expiry") is not None
 QUEUE = "prints"
 DATABASE = "prints.db"
 FINISHED_ID = "prints.id"
@@ -100,8 +99,6 @@ class Service:
 
 async def begin(storage: str, engine: Engine, folder: Path) -> None:
     """Leave a result, a page that waits for its key, a schedule, and jobs in the queue and in the outbox."""
-    from redbroker.engine.shares.limits import Limit
-
     service = Service(storage, folder, is_jammed=True)
     tables = sqlalchemy.MetaData()
     outbox_tables(tables)

@@ -1,13 +1,11 @@
-"""A running job set with a succeeded, a failed and a waiting member. Releases up to 0.9 have no sets."""
+"""A running job set with a succeeded, a failed and a waiting member."""
 
-from importlib.util import find_spec
 from typing import Any
 
 from redbroker import Admin, Job, RedBroker, Retry
 from tests.system.stored.apps import KEPT, until
 from tests.system.stored.cluster import WAIT_S
 
-HAS_SETS = find_spec("redbroker.engine.shares.job_sets") is not None
 QUEUE = "books"
 SLOW_QUEUE = "large-books"
 STORED_NAMES = (b"{books:0}:sets", b"{books:0}:set_members", b"{books:0}:set_times")

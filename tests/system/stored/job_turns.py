@@ -1,14 +1,12 @@
-"""Jobs that wait for their turn, and jobs with time limits from their send. Releases up to 0.10 have neither."""
+"""Jobs that wait for their turn, and jobs with time limits from their send."""
 
 import asyncio
-from importlib.util import find_spec
 from typing import Any
 
 from redbroker import RedBroker, Retry
 from tests.system.stored.apps import KEPT, until
 from tests.system.stored.repairs import has_topic
 
-HAS_TURNS = find_spec("redbroker.jobs") is not None and find_spec("redbroker.jobs.option_levels") is not None
 QUEUE = "studio"
 STORED_NAMES = (
     b"shares:studio:parked",

@@ -1,4 +1,4 @@
-"""A group with so many waiting records that a journal says which are done. Releases up to 0.11 store no journal."""
+"""A group with so many waiting records that a journal says which are done."""
 
 import asyncio
 import os
@@ -6,15 +6,14 @@ import signal
 import sys
 from collections import defaultdict
 from collections.abc import Collection
-from importlib.util import find_spec
 
 from redbroker import Context, Producer, RedBroker, Retry
 from redbroker.engine import Engine
+from redbroker.engine.rules.done_journal import parse_pointer
 from redbroker.settings.config import Settings
 from tests.system.stored.apps import run, until
 from tests.system.stored.repairs import create_uncompared_topics, has_topic
 
-HAS_JOURNALS = find_spec("redbroker.engine.rules.done_journal") is not None
 TOPIC = "pallets"
 GROUP = "loading"
 FIRST_KEYS = ("fine", *(*("stuck",) * 7, "fine", *("stuck",) * 3, "healed") * 101, "fine")
@@ -50,8 +49,6 @@ async def send(storage: str, keys: Collection[str]) -> None:
 
 async def load_journal_state(engine: Engine) -> tuple[int, int] | None:
     """Return how many records the committed journal describes, and how many of them wait."""
-    from redbroker.engine.rules.done_journal import parse_pointer
-
     for _, _, commit in await engine.offsets.load_entries(GROUP):
         if pointer := parse_pointer(commit.offset, commit.metadata):
             return pointer.end, pointer.open_count

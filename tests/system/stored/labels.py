@@ -1,20 +1,17 @@
-"""The service, process and handler of the members of a group. Releases up to 0.8 store none."""
+"""The service, process and handler of the members of a group."""
 
-from importlib.util import find_spec
 from typing import Any
 
 from redbroker.engine import Engine
+from redbroker.engine.rules.reconciliation import get_label
 from redbroker.settings.config import Settings
 
-HAS_LABELS = find_spec("redbroker.machines.member_label") is not None
 GROUP = "jobs"
 """The process of `apps.lock_jobs` dies as its member."""
 
 
 async def read(storage: str) -> list[list[Any]]:
     """Return the labels of the members. A worker removes dead members, so read them before one starts."""
-    from redbroker.machines.reconciliation import get_label
-
     async with Engine.open(Settings(storage_url=storage)) as engine:
         group = await engine.groups.get(GROUP)
     labels = [get_label(member) for member in group.members.values()] if group else []

@@ -1,10 +1,9 @@
-"""A queue with a job that waits for a rate, and one whose status names its delivery. Releases up to 0.8 have neither.
+"""A queue with a job that waits for a rate, and one whose status names its delivery.
 
 The starts that count for a rate expire within weeks, so only the fate of the jobs is compared.
 """
 
 import asyncio
-from importlib.util import find_spec
 from typing import Any
 
 from redbroker import Admin, Job, RedBroker, Retry
@@ -12,7 +11,6 @@ from redbroker.engine import Engine
 from tests.system.stored.apps import KEPT, until
 from tests.system.stored.cluster import WAIT_S
 
-HAS_LIMITS = find_spec("redbroker.engine.shares.limits") is not None
 QUEUE = "partner"
 STORED_NAMES = (b"{g:partner}:limits", b"shares:partner:parked", b"\r\ndigest\r\n", b"\r\nretry\r\n")
 """Parts of the keys and fields that `begin` must leave in Redis."""

@@ -1,29 +1,20 @@
-"""The reports of records that Redis has lost. Releases up to 0.8 store none."""
+"""The reports of records that Redis has lost."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from redbroker.engine import Engine
-from redbroker.engine.keys import MetaKeys
+from redbroker.engine.health.losses import Loss, Losses
 from redbroker.settings.config import Settings
 from tests.system.stored.cluster import YEAR_2020_MS
-
-if TYPE_CHECKING:
-    from redbroker.engine.health.losses import Losses
-
-HAS_LOSSES = "losses" in MetaKeys.__slots__
 
 
 def open_losses(engine: Engine) -> Losses:
     """Return the losses with a clock that stands still, because a report ends after a week."""
-    from redbroker.engine.health.losses import Losses
-
     return Losses(engine.storage, engine.settings.key_prefix, now_s=lambda: YEAR_2020_MS / 1000 + 60)
 
 
 async def fill(engine: Engine) -> None:
     """Store a loss that an operator has forgotten, and one that two processes have reported with different counts."""
-    from redbroker.engine.health.losses import Loss
-
     losses = open_losses(engine)
     await losses.add([Loss("orders", partition=0, offset=2, records=3, time_ms=YEAR_2020_MS)])
     await losses.forget()

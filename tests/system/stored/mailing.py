@@ -1,22 +1,18 @@
-"""A service with an outbox, an inbox, and a queue that an operator has paused. Releases up to 0.7 have none."""
+"""A service with an outbox, an inbox, and a queue that an operator has paused."""
 
 import json
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import sqlalchemy
 
 from redbroker import Admin, Context, RedBroker, outbox_tables
-from redbroker.admin import queues
 from redbroker.admin.over_redis import OverRedis
 from redbroker.engine import Engine
 from redbroker.engine.health.expiry import Expiry
+from redbroker.features.jobs.admin import queues
 from tests.system.stored.apps import IN_2100, KEPT, until
 from tests.system.stored.cluster import WAIT_S
-
-HAS_DUPLICATES = find_spec("redbroker.app.jobs.duplicates") is not None
-"""Whether the id of a duplicate job in the outbox leads to the earlier job. Releases up to 0.8 store nothing for it."""
 
 
 class Service:
@@ -84,8 +80,7 @@ async def begin(storage: str, engine: Engine, folder: Path) -> None:
             job = await mails.send(name, result=kept)
             await job.result(WAIT_S)
             ids[name] = job.id
-        if HAS_DUPLICATES:
-            ids["duplicate"] = await service.add_duplicate(rows)
+        ids["duplicate"] = await service.add_duplicate(rows)
     await engine.storage.call(b"", "CONFIG", "SET", "maxmemory-policy", "noeviction")
     await queues.pause_queue(cluster, "mails")
     async with service.app.sending():

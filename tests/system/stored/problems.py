@@ -1,4 +1,4 @@
-"""What the list of problems remembers of services that have ended. Releases up to 0.10 have no such list."""
+"""What the list of problems remembers of services that have ended."""
 
 import asyncio
 import os
@@ -6,10 +6,12 @@ import signal
 import sys
 import time
 from collections.abc import Iterable
-from importlib.util import find_spec
 from typing import Any
 
-from redbroker import Admin, Producer, RedBroker
+from redbroker import Admin, Producer, RedBroker, tumbling
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.service_facts import load_service_facts
+from redbroker.admin.reports.services import load_service_map
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.system.stored.apps import run, settled, until
@@ -17,7 +19,6 @@ from tests.system.stored.cluster import WAIT_S, YEAR_2020_MS
 from tests.system.stored.repairs import create_topics, has_topic, run_command
 from tests.system.stored.routes import send
 
-HAS_PROBLEMS = find_spec("redbroker.admin") is not None and find_spec("redbroker.admin.problems") is not None
 SHOWN_AFTER_S = 60
 """A new fixture shows its crash and its left topic only after this time."""
 EXPIRING_KEYS = tuple(
@@ -127,8 +128,6 @@ async def skip_letter(storage: str) -> None:
 
 async def count_ticks(storage: str) -> None:
     """Process a tick that is too late for its window."""
-    from redbroker import tumbling
-
     for second in 100, 0:
         await send(storage, "ticks", "clock", second)
     app = RedBroker(storage, application_id="clocks")
@@ -140,10 +139,6 @@ async def count_ticks(storage: str) -> None:
 
 async def load_problems(engine: Engine) -> dict[str, list[Any]]:
     """Return the problems of `RESULTS`. Counts end after a week, so they are also read with an earlier clock."""
-    from redbroker.admin.reports import ReportRequest
-    from redbroker.admin.reports.service_facts import load_service_facts
-    from redbroker.admin.reports.services import load_service_map
-
     facts = await load_service_facts(engine)
     deleted_unread = await engine.reading.deleted_unread.load(YEAR_2020_MS)
     problems = {}

@@ -1,4 +1,4 @@
-"""Requests that wait in a queue, and whose caller has died. Releases up to 0.11 have no requests."""
+"""Requests that wait in a queue, and whose caller has died."""
 
 import asyncio
 import os
@@ -6,14 +6,12 @@ import signal
 import sys
 from typing import Any
 
-import redbroker
 from redbroker import RedBroker, Retry
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.system.stored.apps import KEPT, run, settled, until
 from tests.system.stored.repairs import create_topics, has_topic
 
-HAS_REQUESTS = hasattr(redbroker, "RequestTimeout")
 QUEUE = "questions"
 DEAD_LETTERS = "questions.dlq"
 TIMEOUTS = {"answered": KEPT, "fails as a request": KEPT, "expired": "10s"}

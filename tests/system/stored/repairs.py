@@ -1,8 +1,7 @@
-"""Dismissed dead letters, repairs for one group, and a renamed group. Releases up to 0.8 have none of these."""
+"""Dismissed dead letters, repairs for one group, and a renamed group."""
 
 import asyncio
 from collections.abc import Collection, Mapping
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,6 @@ from tests.support.command import Result, command
 from tests.system.stored.apps import KEPT, until
 from tests.system.stored.cluster import KEPT_MS
 
-HAS_REPAIRS = find_spec("redbroker.engine.groups.renames") is not None
 DATABASE = "repairs.db"
 INVOICES = ("fine", "dismissed", "open", "for one group", "for all groups")
 """The values of the topic `invoices`. The group `booking` fails on all but the first, and `mailer` on "open"."""
@@ -110,7 +108,7 @@ def begin(storage: str, folder: Path) -> None:
     run_command(storage, "dlq dismiss bookings.dlq 0:0 --yes")
     run_command(storage, "group rerun booking invoices:0:1 --yes")
     asyncio.run(serve(storage, folder, {"booking": []}, calls=1))
-    run_command(storage, "dlq resend bookings.dlq 0:2 --only-failed-group --yes")
+    run_command(storage, "dlq retry bookings.dlq 0:2 --yes")
     run_command(storage, "group rerun booking invoices:0:0 --yes")
     run_command(storage, "dlq resend bookings.dlq 0:3 --yes")
     run_command(storage, "group rename mailer notifier --yes")
@@ -127,9 +125,9 @@ def describe_state(dead_letter: dict[str, Any]) -> str:
 def finish(storage: str, folder: Path) -> dict[str, Any]:
     """Resend the open dead letters, try to repeat the finished repair, and handle all that waits."""
     dead_letters = run_command(storage, "dlq list bookings.dlq --format json").json
-    repetition = run_command(storage, "dlq resend bookings.dlq 0:0 --only-failed-group --yes", may_fail=True)
+    repetition = run_command(storage, "dlq retry bookings.dlq 0:0 --yes", may_fail=True)
     for topic in ("bookings.dlq", "notices.dlq"):
-        run_command(storage, f"dlq resend {topic} --all --only-failed-group --yes")
+        run_command(storage, f"dlq retry {topic} --all --yes")
     failing_by_group = dict.fromkeys(("booking", "notifier", "audit"), ())
     return {
         "dead letters": {str(row["offset"]): describe_state(row) for row in dead_letters},

@@ -1,4 +1,4 @@
-"""A stream application that is reset after resent dead letters. Releases up to 0.8 store nothing about these."""
+"""A stream application that is reset after resent dead letters."""
 
 import asyncio
 import json

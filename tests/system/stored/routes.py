@@ -1,16 +1,12 @@
-"""Streams with copies, replaced rows of a table, and emptied windows. Releases up to 0.8 have none of these."""
+"""Streams with copies, replaced rows of a table, and emptied windows."""
 
 import json
-from importlib.util import find_spec
 from typing import Any
 
-from redbroker import Admin, Producer, RedBroker
+from redbroker import Admin, Producer, RedBroker, sliding, tumbling
 from tests.system.stored.apps import settled
 from tests.system.stored.cluster import YEAR_2020_MS
 
-HAS_COPIES = find_spec("redbroker.streams") is not None and any(
-    find_spec(f"redbroker.streams.{package}") for package in ("layout", "plan")
-)
 INPUTS = ("vans", "drivers", "trips", "fares", "rides", "stops", "tips")
 STORED_NAMES = (
     b"store:driven-copy",
@@ -33,7 +29,6 @@ RESULTS = {
 
 def build_app(storage: str) -> RedBroker:
     """Return an app whose joins `driven`, `returned` and `busy` read copies, and `charged` replaced rows."""
-    from redbroker import sliding, tumbling
 
     def stamp(value: dict[str, Any]) -> int:
         return YEAR_2020_MS + value["s"] * 1000

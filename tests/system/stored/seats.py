@@ -1,4 +1,4 @@
-"""A stream application to which a join was added, so that it has a partial copy. Releases up to 0.8 have none."""
+"""A stream application to which a join was added, so that it has a partial copy."""
 
 import json
 from typing import Any

@@ -1,17 +1,15 @@
-"""A group that has skipped events, and was renamed with `formerly=`. Releases up to 0.9 store neither."""
+"""A group that has skipped events, and was renamed with `formerly=`."""
 
 import asyncio
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass
-from importlib.util import find_spec
 from typing import Any, Literal
 
 from redbroker import Producer, RedBroker
 from tests.system.stored.apps import until
 from tests.system.stored.repairs import create_topics, has_topic, run_command
 
-HAS_SKIPPED = find_spec("redbroker.machines.skipped_events") is not None
 TOPIC = "loans"
 FINISHED_PARTITION = "loans.library.retry-0 0"
 """It has the handled copy of a skipped event."""

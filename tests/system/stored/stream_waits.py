@@ -2,17 +2,14 @@
 
 import asyncio
 import json
-from importlib.util import find_spec
 from typing import Any
 
-from redbroker import Producer, RedBroker
+from redbroker import Producer, RedBroker, tumbling
 from tests.system.stored.apps import KEPT, settled, until
 from tests.system.stored.cluster import YEAR_2020_MS
 from tests.system.stored.repairs import create_topics, has_topic, run_command
 from tests.system.stored.routes import send
 
-HAS_WAITS = find_spec("redbroker.streams") is not None and find_spec("redbroker.streams.state") is not None
-HAS_WAITS = HAS_WAITS and find_spec("redbroker.streams.state.stored_waits") is not None
 DAY_MS = 86_400_000
 TILLS = ("till-reset-before", "till-reset-later")
 """Two equal applications. The first has the verdict in its description, and the second in its task."""
@@ -28,7 +25,6 @@ RESULTS = {
 
 async def count_guests(storage: str, *, total: int, closed: int = 0) -> dict[str, int]:
     """Run until so many guests are counted, and so many windows have closed. Return these. The clock closes none."""
-    from redbroker import tumbling
 
     def stamp(guest: dict[str, Any]) -> int:
         return YEAR_2020_MS + guest["s"] * 1000

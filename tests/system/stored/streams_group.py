@@ -3,10 +3,8 @@
 import socket
 import struct
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Any
 
-HAS_STREAMS_GROUPS = find_spec("redbroker.machines.streams") is not None
 GROUP = "counts"
 MEMBER = {"group_id": GROUP, "instance_id": "pod-0"}
 

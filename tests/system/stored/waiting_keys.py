@@ -1,17 +1,15 @@
-"""A group whose keys wait for a fix, and the note of what is done behind them. Releases up to 0.10 store no note."""
+"""A group whose keys wait for a fix, and the note of what is done behind them."""
 
 import asyncio
 import json
 from collections import defaultdict
 from dataclasses import dataclass
-from importlib.util import find_spec
 from typing import Literal
 
 from redbroker import Context, Producer, RedBroker, Retry
 from tests.system.stored.apps import until
 from tests.system.stored.repairs import create_topics, has_topic
 
-HAS_NOTES = find_spec("redbroker.machines.done_records") is not None
 TOPIC = "crates"
 KEYS = ("fine", *("busy", "fine") * 9, "rare", "opened", "rare", "fine")
 """The key of each record. The note names the key `busy`, the offsets of `rare`, and the type of `opened`."""

@@ -1,16 +1,14 @@
-"""Streams with built-in aggregates, a raised grace, reference data and old results. Releases up to 0.9 have none."""
+"""Streams with built-in aggregates, a raised grace, reference data and old results."""
 
 from decimal import Decimal
-from importlib.util import find_spec
 from typing import Any
 
-from redbroker import Admin, Consumer, RedBroker, TopicPartition
+from redbroker import Admin, Consumer, RedBroker, TopicPartition, tumbling
 from tests.system.stored.apps import settled
 from tests.system.stored.cluster import KEPT_MS
 from tests.system.stored.repairs import create_topics
 from tests.system.stored.routes import send
 
-HAS_SUMMARIES = find_spec("redbroker.streams") is not None and find_spec("redbroker.streams.declare") is not None
 YEAR_1980_MS = 315_532_800_000
 OUTPUT = "rain-places"
 """Its records are older than its retention. They stay only because the time of their writing is stored."""
@@ -33,7 +31,6 @@ RESULTS = {
 
 def build_app(storage: str, *, grace: str) -> RedBroker:
     """Return an app whose events are from 1980, and whose table was loaded long after them."""
-    from redbroker import tumbling
 
     def stamp(shower: dict[str, Any]) -> int:
         return YEAR_1980_MS + shower["s"] * 1000
