@@ -1,4 +1,4 @@
-"""Compiles the C files in `redbroker/wire`, if a C compiler and Python's headers are installed.
+"""Compiles the C files in `redbroker/wire`, if a compiler for C23 and Python's headers are installed.
 
 Without them, the package does the same in Python. hatchling runs this file when it builds a wheel. For an editable
 installation, the results are in the source tree.
@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import shutil
+import subprocess
 import sysconfig
 import tempfile
 from collections.abc import Iterator
@@ -22,7 +23,7 @@ from setuptools.command.build_ext import build_ext
 
 FOLDER = "redbroker/wire"
 MODULES = "_record_set", "_repeated", "_weights"
-FLAGS = [] if os.name == "nt" else ["-O2", "-Wall", "-Wextra"]
+FLAGS = [] if os.name == "nt" else ["-std=c23", "-O2", "-Wall", "-Wextra"]
 STDERR = 2
 
 
@@ -75,11 +76,20 @@ def describe_failure(command: build_ext, error: Exception, output: str) -> str:
     compiler_command = getattr(command.compiler, "compiler_so", None)  # Microsoft's compiler has none
     if compiler_command and not shutil.which(compiler_command[0]):
         return f"the C compiler {compiler_command[0]} was not installed"
+    if compiler_command and not supports_c23(compiler_command):
+        return f"the C compiler {compiler_command[0]} did not support C23, as GCC 14 and Clang 19 do"
     if not Path(sysconfig.get_path("include"), "Python.h").exists():
         return "Python's headers were not installed"
     if first_error := re.search(r"error: (.+)", output):
         return f"the C compiler reported: {first_error[1].strip()}"
     return "setuptools reported: " + " ".join(str(error).split())
+
+
+def supports_c23(compiler_command: list[str]) -> bool:
+    """Return whether a compiler accepts the parts of C23 that the modules use. Some accept the flag, but not these."""
+    source = b"#include <stdckdint.h>\nconstexpr bool supported = true;\n"
+    words = [*compiler_command, *FLAGS, "-fsyntax-only", "-xc", "-"]
+    return subprocess.run(words, input=source, capture_output=True).returncode == 0
 
 
 @contextlib.contextmanager

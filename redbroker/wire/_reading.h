@@ -2,10 +2,12 @@
 
    The bytes can come from an attacker: every length is compared with the remaining bytes before it is used. */
 
-#define RECORD_BYTES_MIN 7 /* one each: length, attributes, two deltas, no key, no value, no headers */
+#include <stdckdint.h>
 
-static const char ENDS_EARLY[] = "they end early";
-static const char BEYOND_64_BITS[] = "an offset or a time exceeds 64 bits";
+constexpr int RECORD_BYTES_MIN = 7; /* one each: length, attributes, two deltas, no key, no value, no headers */
+
+constexpr char ENDS_EARLY[] = "they end early";
+constexpr char BEYOND_64_BITS[] = "an offset or a time exceeds 64 bits";
 
 typedef struct {
     const uint8_t *at, *end;
@@ -17,7 +19,7 @@ static int corrupt(const char *why)
     return -1;
 }
 
-static int read_long_varint(Cursor *from, int64_t *value)
+[[nodiscard]] static int read_long_varint(Cursor *from, int64_t *value)
 {
     uint64_t rest = 0;
     for (int shift = 0;; shift += 7) {
@@ -34,7 +36,7 @@ static int read_long_varint(Cursor *from, int64_t *value)
     return 0;
 }
 
-static inline int read_varint(Cursor *from, int64_t *value)
+[[nodiscard]] static inline int read_varint(Cursor *from, int64_t *value)
 {
     if (from->end - from->at > 1) { /* nearly all have one or two bytes; the processor predicts these branches */
         uint32_t rest = from->at[0];
@@ -54,20 +56,17 @@ static inline int read_varint(Cursor *from, int64_t *value)
 }
 
 /* Add two integers. Returns -1 with an error set if the sum exceeds 64 bits. */
-static inline int add(int64_t one, int64_t other, int64_t *sum)
+[[nodiscard]] static inline int add(int64_t one, int64_t other, int64_t *sum)
 {
-    if (other >= 0 ? one > INT64_MAX - other : one < INT64_MIN - other)
-        return corrupt(BEYOND_64_BITS);
-    *sum = one + other;
-    return 0;
+    return ckd_add(sum, one, other) ? corrupt(BEYOND_64_BITS) : 0;
 }
 
-/* Read a length, and find its bytes. A negative length means null: then `begin` is NULL. */
-static inline int read_bytes(Cursor *from, const char **begin, int64_t *size)
+/* Read a length, and find its bytes. A negative length means null: then `begin` is null. */
+[[nodiscard]] static inline int read_bytes(Cursor *from, const char **begin, int64_t *size)
 {
     if (read_varint(from, size) < 0)
         return -1;
-    *begin = NULL;
+    *begin = nullptr;
     if (*size < 0)
         return 0;
     if (*size > from->end - from->at)
@@ -78,7 +77,7 @@ static inline int read_bytes(Cursor *from, const char **begin, int64_t *size)
 }
 
 /* Check one record and read only its time delta, and whether it has a key. Returns -1 with an error set. */
-static inline int skip_record(Cursor *from, int64_t *delta_ms, int *has_key)
+[[nodiscard]] static inline int skip_record(Cursor *from, int64_t *delta_ms, bool *has_key)
 {
     int64_t size, rest;
     const char *begin;
@@ -90,7 +89,7 @@ static inline int skip_record(Cursor *from, int64_t *delta_ms, int *has_key)
     from->at++;
     if (read_varint(from, delta_ms) < 0 || read_varint(from, &rest) < 0 || read_bytes(from, &begin, &rest) < 0)
         return -1;
-    *has_key = begin != NULL;
+    *has_key = begin != nullptr;
     if (read_bytes(from, &begin, &rest) < 0 || read_varint(from, &rest) < 0)
         return -1;
     if (rest < 0 || rest > from->end - from->at)
@@ -98,7 +97,7 @@ static inline int skip_record(Cursor *from, int64_t *delta_ms, int *has_key)
     for (int64_t size_of; rest > 0; rest--) {
         if (read_bytes(from, &begin, &size_of) < 0)
             return -1;
-        if (begin == NULL)
+        if (begin == nullptr)
             return corrupt("a header has no key");
         if (read_bytes(from, &begin, &size_of) < 0)
             return -1;
@@ -106,23 +105,23 @@ static inline int skip_record(Cursor *from, int64_t *delta_ms, int *has_key)
     return from->at == stop ? 0 : corrupt("a record has not the size it states");
 }
 
-/* Check the records of a batch, and find the newest time. Returns -1 with an error set. If `keyed` is not NULL, it
+/* Check the records of a batch, and find the newest time. Returns -1 with an error set. If `keyed` is not null, it
    receives whether all records have a key. */
-static int read_newest(Cursor from, Py_ssize_t count, int64_t first_ms, int64_t *newest_ms, int *keyed)
+[[nodiscard]] static int read_newest(Cursor from, Py_ssize_t count, int64_t first_ms, int64_t *newest_ms, bool *keyed)
 {
     if (count > (from.end - from.at) / RECORD_BYTES_MIN)
         return corrupt("there are fewer bytes than records take");
-    int all_keyed = 1;
+    bool all_keyed = true;
     *newest_ms = INT64_MIN;
     for (int64_t delta_ms, time_ms; count > 0; count--) {
-        int has_key;
+        bool has_key;
         if (skip_record(&from, &delta_ms, &has_key) < 0 || add(first_ms, delta_ms, &time_ms) < 0)
             return -1;
         all_keyed &= has_key;
         if (time_ms > *newest_ms)
             *newest_ms = time_ms;
     }
-    if (keyed != NULL)
+    if (keyed != nullptr)
         *keyed = all_keyed;
     return from.at == from.end ? 0 : corrupt("there are more than it states");
 }

@@ -12,15 +12,14 @@
    is only allocated for bytes that exist. If the owner of a bytearray changes it meanwhile, the records are wrong, but
    no memory outside the buffer is read. */
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
 
 /* `new_record` builds a tuple without Python's constructor, so it must set each field that the constructor sets. A new
-   field would cause wrong results, and no compiler error: Python 3.14 added `ob_hash`. Before you allow another version,
-   compare its `PyTupleObject`, check that it can free a tuple with NULL items, and run tests/wire with it. */
+   field would cause wrong results, and no compiler error. Before you allow another version, compare its
+   `PyTupleObject`, check that it can free a tuple with null items, and run tests/wire with it. */
 #if PY_VERSION_HEX >= 0x03100000
-#error "this version of RedBroker has the compiled decoder only for Python 3.11 to 3.15"
+#error "this version of RedBroker has the compiled decoder only for Python 3.14 and 3.15"
 #endif
 
 #include "_reading.h"
@@ -32,7 +31,7 @@ typedef struct {
     int64_t base_offset, first_ms;
     PyObject *time; /* of the last record, or of all */
     int64_t delta_ms;
-    int one_time, plain; /* all records have one time; the shape has no objects that can be in a reference cycle */
+    bool one_time, plain; /* all records have one time; the shape has no objects that can be in a reference cycle */
 } Call;
 
 static inline PyObject *read_nullable(Cursor *from)
@@ -40,8 +39,8 @@ static inline PyObject *read_nullable(Cursor *from)
     const char *begin;
     int64_t size;
     if (read_bytes(from, &begin, &size) < 0)
-        return NULL;
-    return begin == NULL ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(begin, (Py_ssize_t)size);
+        return nullptr;
+    return begin == nullptr ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(begin, (Py_ssize_t)size);
 }
 
 static PyObject *read_header(Cursor *from)
@@ -49,19 +48,19 @@ static PyObject *read_header(Cursor *from)
     const char *begin;
     int64_t size;
     if (read_bytes(from, &begin, &size) < 0)
-        return NULL;
-    if (begin == NULL) {
+        return nullptr;
+    if (begin == nullptr) {
         corrupt("a header has no key");
-        return NULL;
+        return nullptr;
     }
     PyObject *key = PyUnicode_DecodeUTF8(begin, (Py_ssize_t)size, "strict");
-    if (key == NULL) {
+    if (key == nullptr) {
         if (PyErr_ExceptionMatches(PyExc_UnicodeDecodeError))
             corrupt("the key of a header is not UTF-8");
-        return NULL;
+        return nullptr;
     }
     PyObject *value = read_nullable(from);
-    PyObject *header = value == NULL ? NULL : PyTuple_Pack(2, key, value);
+    PyObject *header = value == nullptr ? nullptr : PyTuple_Pack(2, key, value);
     Py_DECREF(key);
     Py_XDECREF(value);
     return header;
@@ -71,15 +70,15 @@ static PyObject *read_headers(Cursor *from)
 {
     int64_t count;
     if (read_varint(from, &count) < 0)
-        return NULL;
+        return nullptr;
     if (count < 0 || count > from->end - from->at) {
         corrupt("there are more headers than bytes");
-        return NULL;
+        return nullptr;
     }
     PyObject *headers = PyList_New(0); /* grows with the headers that exist */
-    for (; headers != NULL && count > 0; count--) {
+    for (; headers != nullptr && count > 0; count--) {
         PyObject *header = read_header(from);
-        if (header == NULL || PyList_Append(headers, header) < 0)
+        if (header == nullptr || PyList_Append(headers, header) < 0)
             Py_CLEAR(headers);
         Py_XDECREF(header);
     }
@@ -90,31 +89,29 @@ static PyObject *read_headers(Cursor *from)
 static inline PyObject *new_record(PyTypeObject *kind, Py_ssize_t nfields)
 {
     PyObject *record = kind->tp_alloc(kind, nfields);
-    if (record == NULL)
-        return NULL;
+    if (record == nullptr)
+        return nullptr;
     PyObject_GC_UnTrack(record);
-#if PY_VERSION_HEX >= 0x030E0000
     ((PyTupleObject *)record)->ob_hash = -1; /* not computed yet; tp_alloc leaves 0, which would be a valid hash */
-#endif
     return record;
 }
 
 static inline PyObject *time_of(Call *call, int64_t delta_ms)
 {
-    if (call->time == NULL || (!call->one_time && delta_ms != call->delta_ms)) {
+    if (call->time == nullptr || (!call->one_time && delta_ms != call->delta_ms)) {
         int64_t time_ms;
         if (add(call->first_ms, delta_ms, &time_ms) < 0)
-            return NULL;
+            return nullptr;
         Py_XSETREF(call->time, PyLong_FromLongLong(time_ms));
         call->delta_ms = delta_ms;
     }
     return Py_XNewRef(call->time);
 }
 
-/* Set the next field, and take over the reference. Returns -1 if `value` is NULL. */
+/* Set the next field, and take over the reference. Returns -1 if `value` is null. */
 static inline int set(PyObject *record, Py_ssize_t *field, PyObject *value)
 {
-    if (value == NULL)
+    if (value == nullptr)
         return -1;
     PyTuple_SET_ITEM(record, *field, value);
     ++*field;
@@ -140,7 +137,7 @@ static inline int read_record(Cursor *from, Call *call, PyObject *record)
     field += 2; /* offset and time are set after the record has been checked */
     if (set(record, &field, read_nullable(from)) < 0 || set(record, &field, read_nullable(from)) < 0)
         return -1;
-    int headers = from->at < from->end && *from->at != 0;
+    bool headers = from->at < from->end && *from->at != 0;
     if (headers) {
         if (set(record, &field, read_headers(from)) < 0)
             return -1;
@@ -170,16 +167,16 @@ static PyObject *read_records(Cursor *from, Py_ssize_t count, Call *call)
 {
     if (count > (from->end - from->at) / RECORD_BYTES_MIN) {
         corrupt("there are fewer bytes than records take");
-        return NULL;
+        return nullptr;
     }
     Py_ssize_t nfields = PyTuple_GET_SIZE(call->before) + 5 + PyTuple_GET_SIZE(call->behind);
     PyObject *records = PyList_New(count > 0 ? count : 0);
-    if (records == NULL)
-        return NULL;
+    if (records == nullptr)
+        return nullptr;
     PyObject_GC_UnTrack(records); /* the garbage collector must not visit a list that is not full */
     for (Py_ssize_t place = 0; place < count; place++) {
         PyObject *record = new_record(call->kind, nfields);
-        if (record == NULL)
+        if (record == nullptr)
             goto failed;
         PyList_SET_ITEM(records, place, record);
         if (read_record(from, call, record) < 0)
@@ -193,33 +190,33 @@ static PyObject *read_records(Cursor *from, Py_ssize_t count, Call *call)
     return records;
 failed:
     Py_DECREF(records);
-    return NULL;
+    return nullptr;
 }
 
-static PyObject *newest_time(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+static PyObject *newest_time(PyObject *, PyObject *const *args, Py_ssize_t nargs)
 {
     Py_buffer data;
     if (nargs != 3) {
         PyErr_SetString(PyExc_TypeError, "newest_time(data, count, first_ms)");
-        return NULL;
+        return nullptr;
     }
     Py_ssize_t count = PyLong_AsSsize_t(args[1]);
     if (count == -1 && PyErr_Occurred())
-        return NULL;
+        return nullptr;
     int64_t first_ms = PyLong_AsLongLong(args[2]), newest_ms = INT64_MIN;
     if ((first_ms == -1 && PyErr_Occurred()) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE) < 0)
-        return NULL;
+        return nullptr;
     const uint8_t *begin = data.len > 0 ? data.buf : (const uint8_t *)"";
-    int failed = read_newest((Cursor){begin, begin + data.len}, count, first_ms, &newest_ms, NULL) < 0;
+    bool failed = read_newest((Cursor){begin, begin + data.len}, count, first_ms, &newest_ms, nullptr) < 0;
     PyBuffer_Release(&data);
-    return failed ? NULL : PyLong_FromLongLong(newest_ms);
+    return failed ? nullptr : PyLong_FromLongLong(newest_ms);
 }
 
-static PyObject *count_headers(PyObject *Py_UNUSED(module), PyObject *buffer)
+static PyObject *count_headers(PyObject *, PyObject *buffer)
 {
     Py_buffer data;
     if (PyObject_GetBuffer(buffer, &data, PyBUF_SIMPLE) < 0)
-        return NULL;
+        return nullptr;
     const uint8_t *start = data.len > 0 ? data.buf : (const uint8_t *)"";
     Cursor from = {start, start + data.len};
     const char *begin;
@@ -240,12 +237,12 @@ static PyObject *count_headers(PyObject *Py_UNUSED(module), PyObject *buffer)
     return PyLong_FromLongLong(total);
 }
 
-static int all_atomic(PyObject *fields)
+static bool all_atomic(PyObject *fields)
 {
     for (Py_ssize_t each = 0; each < PyTuple_GET_SIZE(fields); each++)
         if (PyObject_IS_GC(PyTuple_GET_ITEM(fields, each)))
-            return 0;
-    return 1;
+            return false;
+    return true;
 }
 
 /* Read (type of named tuple, tuple, tuple). Returns -1 with an error set if `shape` is something else. */
@@ -260,7 +257,7 @@ static int read_shape(PyObject *shape, Call *call)
             PyType_IsSubtype(call->kind, &PyTuple_Type) && call->kind != &PyTuple_Type &&
             call->kind->tp_basicsize == PyTuple_Type.tp_basicsize &&
             call->kind->tp_itemsize == PyTuple_Type.tp_itemsize && call->kind->tp_dictoffset == 0 &&
-            call->kind->tp_alloc == PyType_GenericAlloc && call->kind->tp_finalize == NULL) {
+            call->kind->tp_alloc == PyType_GenericAlloc && call->kind->tp_finalize == nullptr) {
             call->plain = all_atomic(call->before) && all_atomic(call->behind);
             return 0;
         }
@@ -269,35 +266,35 @@ static int read_shape(PyObject *shape, Call *call)
     return -1;
 }
 
-static PyObject *decode_records(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+static PyObject *decode_records(PyObject *, PyObject *const *args, Py_ssize_t nargs)
 {
-    Call call = {0};
+    Call call = {};
     Py_buffer data;
     if (nargs != 6) {
         PyErr_SetString(PyExc_TypeError, "decode_records(data, count, base_offset, first_ms, append_time_ms, shape)");
-        return NULL;
+        return nullptr;
     }
     Py_ssize_t count = PyLong_AsSsize_t(args[1]);
     if (count == -1 && PyErr_Occurred())
-        return NULL;
+        return nullptr;
     call.base_offset = PyLong_AsLongLong(args[2]);
     if (call.base_offset == -1 && PyErr_Occurred())
-        return NULL;
+        return nullptr;
     call.first_ms = PyLong_AsLongLong(args[3]);
     if (call.first_ms == -1 && PyErr_Occurred())
-        return NULL;
+        return nullptr;
     if (args[4] != Py_None && !PyLong_CheckExact(args[4])) {
         PyErr_SetString(PyExc_TypeError, "append_time_ms is an int or None");
-        return NULL;
+        return nullptr;
     }
     if (read_shape(args[5], &call) < 0 || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE) < 0)
-        return NULL;
+        return nullptr;
     call.one_time = args[4] != Py_None;
-    call.time = call.one_time ? Py_NewRef(args[4]) : NULL;
+    call.time = call.one_time ? Py_NewRef(args[4]) : nullptr;
     call.no_headers = PyTuple_New(0);
     const uint8_t *begin = data.len > 0 ? data.buf : (const uint8_t *)""; /* an empty buffer can have no address */
     Cursor from = {begin, begin + data.len};
-    PyObject *records = call.no_headers == NULL ? NULL : read_records(&from, count, &call);
+    PyObject *records = call.no_headers == nullptr ? nullptr : read_records(&from, count, &call);
     Py_XDECREF(call.no_headers);
     Py_XDECREF(call.time);
     PyBuffer_Release(&data);
@@ -306,7 +303,7 @@ static PyObject *decode_records(PyObject *Py_UNUSED(module), PyObject *const *ar
 
 /* --- encoding ---------------------------------------------------------------------------------------------------- */
 
-#define RECORD_BYTES_MAX 52 /* without key, value and headers: five varints, the attributes, and no headers */
+constexpr int RECORD_BYTES_MAX = 52; /* without key, value and headers: five varints, the attributes, and no headers */
 
 static inline uint64_t zig_zag(int64_t value)
 {
@@ -377,38 +374,38 @@ typedef struct {
     PyObject *values, *keys, *headers, *since, *times_ms; /* `keys` can be None */
 } Columns;
 
-/* Write all records. Returns the end, or NULL with an error set. */
+/* Write all records. Returns the end, or null with an error set. */
 static uint8_t *write_records(uint8_t *to, const Columns *from)
 {
     int64_t first_ms = 0, delta_ms = 0;
     Py_ssize_t run = 0, runs = PyTuple_GET_SIZE(from->since), next = 0;
-    int have_headers = PyDict_GET_SIZE(from->headers) > 0;
+    bool have_headers = PyDict_GET_SIZE(from->headers) > 0;
     for (Py_ssize_t place = 0; place < PyTuple_GET_SIZE(from->values); place++) {
         if (place == next) { /* another time */
             int64_t time_ms = PyLong_AsLongLong(PyTuple_GET_ITEM(from->times_ms, run));
             next = ++run < runs ? PyLong_AsSsize_t(PyTuple_GET_ITEM(from->since, run)) : -1;
             if (PyErr_Occurred())
-                return NULL;
+                return nullptr;
             if (run == 1)
                 first_ms = time_ms;
             delta_ms = (int64_t)((uint64_t)time_ms - (uint64_t)first_ms);
         }
         PyObject *key = from->keys == Py_None ? Py_None : PyTuple_GET_ITEM(from->keys, place);
-        PyObject *value = PyTuple_GET_ITEM(from->values, place), *headers = NULL;
+        PyObject *value = PyTuple_GET_ITEM(from->values, place), *headers = nullptr;
         if (have_headers) {
             PyObject *number = PyLong_FromSsize_t(place);
-            headers = number == NULL ? NULL : PyDict_GetItemWithError(from->headers, number);
+            headers = number == nullptr ? nullptr : PyDict_GetItemWithError(from->headers, number);
             Py_XDECREF(number);
-            if (headers == NULL && PyErr_Occurred())
-                return NULL;
+            if (headers == nullptr && PyErr_Occurred())
+                return nullptr;
             if (headers == Py_None)
-                headers = NULL;
+                headers = nullptr;
         }
         to = write_varint(to, 1 + varint_size(delta_ms) + varint_size(place) + nullable_size(key) +
-                                  nullable_size(value) + (headers == NULL ? 1 : PyBytes_GET_SIZE(headers)));
+                                  nullable_size(value) + (headers == nullptr ? 1 : PyBytes_GET_SIZE(headers)));
         *to++ = 0; /* the attributes of a record are not used */
         to = write_nullable(write_nullable(write_varint(write_varint(to, delta_ms), place), key), value);
-        if (headers == NULL)
+        if (headers == nullptr)
             *to++ = 0;
         else
             to = write_bytes(to, headers);
@@ -422,30 +419,30 @@ static PyObject *encode_columns(const Columns *from)
     if ((from->keys != Py_None && PyTuple_GET_SIZE(from->keys) != count) ||
         PyTuple_GET_SIZE(from->since) == 0 || PyTuple_GET_SIZE(from->since) != PyTuple_GET_SIZE(from->times_ms)) {
         PyErr_SetString(PyExc_ValueError, "the columns have different lengths");
-        return NULL;
+        return nullptr;
     }
     if (add_sizes(from->values, &total) < 0 || (from->keys != Py_None && add_sizes(from->keys, &total) < 0))
-        return NULL;
+        return nullptr;
     PyObject *place, *headers;
     for (Py_ssize_t at = 0; PyDict_Next(from->headers, &at, &place, &headers);)
         if (add_size(headers, &total) < 0)
-            return NULL;
-    PyObject *joined = PyBytes_FromStringAndSize(NULL, total + count * RECORD_BYTES_MAX);
-    if (joined == NULL)
-        return NULL;
+            return nullptr;
+    PyObject *joined = PyBytes_FromStringAndSize(nullptr, total + count * RECORD_BYTES_MAX);
+    if (joined == nullptr)
+        return nullptr;
     uint8_t *begin = (uint8_t *)PyBytes_AS_STRING(joined), *end = write_records(begin, from);
-    if (end == NULL)
+    if (end == nullptr)
         Py_CLEAR(joined);
     else
         _PyBytes_Resize(&joined, end - begin);
     return joined;
 }
 
-static PyObject *encode_records(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+static PyObject *encode_records(PyObject *, PyObject *const *args, Py_ssize_t nargs)
 {
     if (nargs != 5 || !PyDict_CheckExact(args[2])) {
         PyErr_SetString(PyExc_TypeError, "encode_records(values, keys, headers, since, times_ms)");
-        return NULL;
+        return nullptr;
     }
     Columns from = {
         .values = PySequence_Tuple(args[0]), /* tuples: nothing can change them meanwhile */
@@ -454,8 +451,9 @@ static PyObject *encode_records(PyObject *Py_UNUSED(module), PyObject *const *ar
         .since = PySequence_Tuple(args[3]),
         .times_ms = PySequence_Tuple(args[4]),
     };
-    PyObject *joined = NULL;
-    if (from.values != NULL && from.keys != NULL && from.headers != NULL && from.since != NULL && from.times_ms != NULL)
+    PyObject *joined = nullptr;
+    if (from.values != nullptr && from.keys != nullptr && from.headers != nullptr && from.since != nullptr &&
+        from.times_ms != nullptr)
         joined = encode_columns(&from);
     Py_XDECREF(from.values);
     Py_XDECREF(from.keys);
@@ -473,17 +471,13 @@ static PyMethodDef FUNCTIONS[] = {
     {"newest_time", (PyCFunction)(void (*)(void))newest_time, METH_FASTCALL,
      "As record_set.newest_time, but raises ValueError instead of CORRUPT_MESSAGE."},
     {"count_headers", count_headers, METH_O, "As record_set.count_headers."},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyModuleDef_Slot SLOTS[] = {
-#ifdef Py_mod_multiple_interpreters
     {Py_mod_multiple_interpreters, Py_MOD_PER_INTERPRETER_GIL_SUPPORTED},
-#endif
-#ifdef Py_mod_gil
     {Py_mod_gil, Py_MOD_GIL_NOT_USED},
-#endif
-    {0, NULL},
+    {},
 };
 
 static struct PyModuleDef MODULE = {

@@ -7,28 +7,27 @@
 
    The bytes can come from an attacker: every length is compared with the remaining bytes before it is used. */
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
 #include <string.h>
 
 #include "_reading.h"
 
-#define HEAD_BYTES 4         /* api key, version */
-#define AROUND_AT 8          /* after the correlation id */
-#define COPIED_BYTES_MAX 16384 /* a larger batch stays in its frame */
-#define TOGETHER_BYTES_MAX 1048576 /* of several batches, because they may share one call of Redis */
-#define TOGETHER_BATCHES_MAX 1024
-#define RESULT_BYTES 30 /* partition, error code, base offset, log append time, log start offset */
-#define COUNT_BYTES_MAX 5
+constexpr int HEAD_BYTES = 4; /* api key, version */
+constexpr int AROUND_AT = 8; /* after the correlation id */
+constexpr int COPIED_BYTES_MAX = 16'384; /* a larger batch stays in its frame */
+constexpr int TOGETHER_BYTES_MAX = 1'048'576; /* of several batches, because they may share one call of Redis */
+constexpr int TOGETHER_BATCHES_MAX = 1'024;
+constexpr int RESULT_BYTES = 30; /* partition, error code, base offset, log append time, log start offset */
+constexpr int COUNT_BYTES_MAX = 5;
 
-#define BATCH_BYTES_MIN 61
-#define LENGTH_END 12
-#define CRC_END 21
-#define CODEC_BITS 0x07
-#define FRESH_MS 60000
-#define COUNT_READ 10000
-#define RATIO_READ 50
+constexpr int BATCH_BYTES_MIN = 61;
+constexpr int LENGTH_END = 12;
+constexpr int CRC_END = 21;
+constexpr int CODEC_BITS = 0x07;
+constexpr int FRESH_MS = 60'000;
+constexpr int COUNT_READ = 10'000;
+constexpr int RATIO_READ = 50;
 
 static inline uint64_t read_big(const uint8_t *at, int nbytes)
 {
@@ -58,7 +57,8 @@ static inline uint8_t *write_big(uint8_t *to, uint64_t value, int nbytes)
 /* What a request must have to repeat an earlier one. References are borrowed. */
 typedef struct {
     PyObject *head, *around, *checksum;
-    int flexible, keyed, codecs; /* keyed: each record must have a key; codecs: one bit for each that is allowed */
+    int flexible, keyed; /* no bools, because PyArg_ParseTuple sets them; keyed: each record must have a key */
+    int codecs; /* one bit for each that is allowed */
     int partition_count;
     Py_ssize_t bytes_max;
     int64_t now_ms, newest_ms, transactional_from;
@@ -75,11 +75,11 @@ typedef struct {
 typedef struct {
     Py_ssize_t batch_count, nbytes;
     long long record_count;
-    int idempotent;
+    bool idempotent;
 } Totals;
 
 /* Read the length of an array or of a batch. Returns -1 for null, and if the bytes are no length. */
-static int64_t take_length(const uint8_t **at, const uint8_t *end, int flexible)
+static int64_t take_length(const uint8_t **at, const uint8_t *end, bool flexible)
 {
     if (!flexible) {
         if (end - *at < 4)
@@ -98,7 +98,7 @@ static int64_t take_length(const uint8_t **at, const uint8_t *end, int flexible)
 }
 
 /* In a flexible version, each structure ends with its tagged fields. Returns whether it has none. */
-static int take_no_tags(const uint8_t **at, const uint8_t *end, int flexible)
+static bool take_no_tags(const uint8_t **at, const uint8_t *end, bool flexible)
 {
     return !flexible || (*at < end && *(*at)++ == 0);
 }
@@ -129,8 +129,8 @@ static Py_ssize_t find_batches(const Repeat *repeat, const uint8_t *frame, Py_ss
         if (!take_no_tags(&at, end, repeat->flexible))
             return 0;
     }
-    int topic_ends = take_no_tags(&at, end, repeat->flexible);
-    int request_ends = take_no_tags(&at, end, repeat->flexible);
+    bool topic_ends = take_no_tags(&at, end, repeat->flexible);
+    bool request_ends = take_no_tags(&at, end, repeat->flexible);
     return topic_ends && request_ends && at == end ? (Py_ssize_t)count : 0;
 }
 
@@ -158,7 +158,7 @@ static int is_correct(const Repeat *repeat, const uint8_t *batch, Py_ssize_t siz
             return 0;
     } else {
         int64_t newest_ms;
-        int keyed;
+        bool keyed;
         if (read_newest((Cursor){batch + BATCH_BYTES_MIN, batch + size}, count, first_ms, &newest_ms, &keyed) < 0) {
             PyErr_Clear();
             return 0;
@@ -167,9 +167,9 @@ static int is_correct(const Repeat *repeat, const uint8_t *batch, Py_ssize_t siz
             return 0;
     }
     PyObject *view = PyMemoryView_FromMemory((char *)batch + CRC_END, size - CRC_END, PyBUF_READ);
-    PyObject *crc = view == NULL ? NULL : PyObject_CallOneArg(repeat->checksum, view);
+    PyObject *crc = view == nullptr ? nullptr : PyObject_CallOneArg(repeat->checksum, view);
     Py_XDECREF(view);
-    if (crc == NULL)
+    if (crc == nullptr)
         return -1;
     uint64_t computed = PyLong_AsUnsignedLongLong(crc);
     Py_DECREF(crc);
@@ -182,14 +182,14 @@ static PyObject *keep(PyObject *frame, const uint8_t *begin, const uint8_t *batc
     if (size < COPIED_BYTES_MAX)
         return PyBytes_FromStringAndSize((const char *)batch, size);
     PyObject *whole = PyMemoryView_FromObject(frame);
-    PyObject *part = whole == NULL ? NULL : PySequence_GetSlice(whole, batch - begin, batch - begin + size);
+    PyObject *part = whole == nullptr ? nullptr : PySequence_GetSlice(whole, batch - begin, batch - begin + size);
     Py_XDECREF(whole);
     return part;
 }
 
 static int append_new(PyObject *list, PyObject *value)
 {
-    int failed = value == NULL || PyList_Append(list, value) < 0;
+    bool failed = value == nullptr || PyList_Append(list, value) < 0;
     Py_XDECREF(value);
     return failed ? -1 : 0;
 }
@@ -200,7 +200,7 @@ static int accept_batches(const Repeat *repeat, const Batch *batches, Py_ssize_t
 {
     Totals sum = *totals;
     for (const Batch *batch = batches; batch < batches + count; batch++) {
-        int idempotent = batch->at[43] < 0x80; /* then a call can be sent again, so the others need another one */
+        bool idempotent = batch->at[43] < 0x80; /* then a call can be sent again, so the others need another one */
         sum.nbytes += batch->size;
         if (sum.batch_count > 0 && (idempotent != sum.idempotent || sum.nbytes > TOGETHER_BYTES_MAX))
             return 0;
@@ -219,12 +219,12 @@ static int accept_batches(const Repeat *repeat, const Batch *batches, Py_ssize_t
 static PyObject *ensure_list(PyObject *by_partition, PyObject *partition)
 {
     PyObject *list = PyDict_GetItemWithError(by_partition, partition);
-    if (list != NULL || PyErr_Occurred())
+    if (list != nullptr || PyErr_Occurred())
         return list;
     list = PyList_New(0);
-    int failed = list == NULL || PyDict_SetItem(by_partition, partition, list) < 0;
+    bool failed = list == nullptr || PyDict_SetItem(by_partition, partition, list) < 0;
     Py_XDECREF(list);
-    return failed ? NULL : list;
+    return failed ? nullptr : list;
 }
 
 /* Add each batch of a request to the list of its partition. Returns the tuple (correlation id, partition...). */
@@ -232,23 +232,23 @@ static PyObject *collect_batches(PyObject *frame, const uint8_t *begin, const Ba
                                  PyObject *by_partition)
 {
     PyObject *request = PyTuple_New(1 + count);
-    if (request == NULL)
-        return NULL;
+    if (request == nullptr)
+        return nullptr;
     PyObject *correlation_id = PyLong_FromLong(read_i32(begin + HEAD_BYTES));
     PyTuple_SET_ITEM(request, 0, correlation_id);
-    int failed = correlation_id == NULL;
+    bool failed = correlation_id == nullptr;
     for (Py_ssize_t index = 0; !failed && index < count; index++) {
         PyObject *partition = PyLong_FromLong(batches[index].partition);
         PyTuple_SET_ITEM(request, 1 + index, partition);
-        PyObject *list = partition == NULL ? NULL : ensure_list(by_partition, partition);
-        failed = list == NULL || append_new(list, keep(frame, begin, batches[index].at, batches[index].size)) < 0;
+        PyObject *list = partition == nullptr ? nullptr : ensure_list(by_partition, partition);
+        failed = list == nullptr || append_new(list, keep(frame, begin, batches[index].at, batches[index].size)) < 0;
     }
     if (failed)
         Py_CLEAR(request);
     return request;
 }
 
-static PyObject *read_repeated(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *read_repeated(PyObject *, PyObject *args)
 {
     Repeat repeat;
     PyObject *frames;
@@ -256,16 +256,16 @@ static PyObject *read_repeated(PyObject *Py_UNUSED(module), PyObject *args)
     if (!PyArg_ParseTuple(args, "O!(SSpipinLO)LL:read_repeated", &PyList_Type, &frames, &repeat.head, &repeat.around,
                           &repeat.flexible, &repeat.partition_count, &repeat.keyed, &repeat.codecs, &repeat.bytes_max,
                           &transactional_from, &repeat.checksum, &now_ms, &newest_ms))
-        return NULL;
+        return nullptr;
     if (PyBytes_GET_SIZE(repeat.head) != HEAD_BYTES) {
         PyErr_SetString(PyExc_ValueError, "a head is api key and version");
-        return NULL;
+        return nullptr;
     }
     repeat.now_ms = now_ms, repeat.newest_ms = newest_ms, repeat.transactional_from = transactional_from;
     PyObject *requests = PyList_New(0), *by_partition = PyDict_New();
     Batch batches[TOGETHER_BATCHES_MAX];
-    Totals totals = {0};
-    int correct = requests != NULL && by_partition != NULL ? 1 : -1;
+    Totals totals = {};
+    int correct = requests != nullptr && by_partition != nullptr ? 1 : -1;
     for (Py_ssize_t place = 0; correct > 0 && place < PyList_GET_SIZE(frames); place++) {
         PyObject *frame = PyList_GET_ITEM(frames, place);
         const uint8_t *begin;
@@ -284,7 +284,7 @@ static PyObject *read_repeated(PyObject *Py_UNUSED(module), PyObject *args)
         if (correct > 0 && append_new(requests, collect_batches(frame, begin, batches, count, by_partition)) < 0)
             correct = -1;
     }
-    PyObject *found = NULL;
+    PyObject *found = nullptr;
     if (correct >= 0)
         found = Py_BuildValue("OOnLn", requests, by_partition, totals.batch_count, totals.record_count, totals.nbytes);
     Py_XDECREF(requests);
@@ -299,7 +299,7 @@ static inline uint8_t *write_bytes(uint8_t *to, PyObject *bytes)
 }
 
 /* Write the length of an array. */
-static uint8_t *write_length(uint8_t *to, uint32_t length, int flexible)
+static uint8_t *write_length(uint8_t *to, uint32_t length, bool flexible)
 {
     if (!flexible)
         return write_big(to, length, 4);
@@ -309,16 +309,16 @@ static uint8_t *write_length(uint8_t *to, uint32_t length, int flexible)
     return to;
 }
 
-/* Write the result of the next batch of a partition. Returns NULL with an error set if `stored` has none. */
+/* Write the result of the next batch of a partition. Returns null with an error set if `stored` has none. */
 static uint8_t *write_result(uint8_t *to, PyObject *partition, PyObject *stored)
 {
-    PyObject *entry = PyDict_GetItemWithError(stored, partition), *base_offset = NULL;
-    int is_pair = entry != NULL && PyTuple_Check(entry) && PyTuple_GET_SIZE(entry) == 2;
+    PyObject *entry = PyDict_GetItemWithError(stored, partition), *base_offset = nullptr;
+    bool is_pair = entry != nullptr && PyTuple_Check(entry) && PyTuple_GET_SIZE(entry) == 2;
     if (is_pair && PyIter_Check(PyTuple_GET_ITEM(entry, 0)))
         base_offset = PyIter_Next(PyTuple_GET_ITEM(entry, 0));
-    if (base_offset == NULL) {
+    if (base_offset == nullptr) {
         PyErr_SetString(PyExc_ValueError, "each batch needs one offset");
-        return NULL;
+        return nullptr;
     }
     to = write_big(to, (uint64_t)PyLong_AsLong(partition), 4);
     to = write_big(to, 0, 2); /* no error */
@@ -326,30 +326,30 @@ static uint8_t *write_result(uint8_t *to, PyObject *partition, PyObject *stored)
     to = write_big(to, UINT64_MAX, 8); /* no log append time */
     to = write_big(to, (uint64_t)PyLong_AsLongLong(PyTuple_GET_ITEM(entry, 1)), 8);
     Py_DECREF(base_offset);
-    return PyErr_Occurred() ? NULL : to;
+    return PyErr_Occurred() ? nullptr : to;
 }
 
 /* size i32 | correlation id i32 | head | number of results | for each batch: result, after_result | tail */
-static PyObject *encode_responses(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *encode_responses(PyObject *, PyObject *args)
 {
     PyObject *head, *after_result, *tail, *requests, *stored;
     int flexible;
     if (!PyArg_ParseTuple(args, "(SSSp)O!O!:encode_responses", &head, &after_result, &tail, &flexible, &PyList_Type,
                           &requests, &PyDict_Type, &stored))
-        return NULL;
+        return nullptr;
     Py_ssize_t capacity = 0;
     for (Py_ssize_t place = 0; place < PyList_GET_SIZE(requests); place++) {
         PyObject *request = PyList_GET_ITEM(requests, place);
         if (!PyTuple_Check(request) || PyTuple_GET_SIZE(request) < 1) {
             PyErr_SetString(PyExc_ValueError, "a request is a tuple of its correlation id and its partitions");
-            return NULL;
+            return nullptr;
         }
         capacity += 8 + PyBytes_GET_SIZE(head) + COUNT_BYTES_MAX + PyBytes_GET_SIZE(tail);
         capacity += (PyTuple_GET_SIZE(request) - 1) * (RESULT_BYTES + PyBytes_GET_SIZE(after_result));
     }
-    PyObject *joined = PyBytes_FromStringAndSize(NULL, capacity);
-    if (joined == NULL)
-        return NULL;
+    PyObject *joined = PyBytes_FromStringAndSize(nullptr, capacity);
+    if (joined == nullptr)
+        return nullptr;
     uint8_t *begin = (uint8_t *)PyBytes_AS_STRING(joined), *to = begin;
     for (Py_ssize_t place = 0; place < PyList_GET_SIZE(requests); place++) {
         PyObject *request = PyList_GET_ITEM(requests, place);
@@ -359,21 +359,21 @@ static PyObject *encode_responses(PyObject *Py_UNUSED(module), PyObject *args)
         to = write_length(to, (uint32_t)PyTuple_GET_SIZE(request) - 1, flexible);
         for (Py_ssize_t index = 1; index < PyTuple_GET_SIZE(request); index++) {
             to = write_result(to, PyTuple_GET_ITEM(request, index), stored);
-            if (to == NULL) {
+            if (to == nullptr) {
                 Py_DECREF(joined);
-                return NULL;
+                return nullptr;
             }
             to = write_bytes(to, after_result);
         }
         to = write_bytes(to, tail);
         write_big(size_at, (uint64_t)(to - size_at - 4), 4);
     }
-    return _PyBytes_Resize(&joined, to - begin) < 0 ? NULL : joined;
+    return _PyBytes_Resize(&joined, to - begin) < 0 ? nullptr : joined;
 }
 
 /* Copy neighbouring batches into `buffer`, with their offsets and leader epoch. Returns three lists with one number per
    batch: the position after it, the offset after it, and the records up to there. */
-static PyObject *place_batches(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *place_batches(PyObject *, PyObject *args)
 {
     Py_buffer buffer;
     PyObject *batches;
@@ -382,19 +382,19 @@ static PyObject *place_batches(PyObject *Py_UNUSED(module), PyObject *args)
     int epoch;
     if (!PyArg_ParseTuple(args, "w*nO!LiL:place_batches", &buffer, &at, &PyList_Type, &batches, &offset, &epoch,
                           &records))
-        return NULL;
+        return nullptr;
     Py_ssize_t count = PyList_GET_SIZE(batches);
     PyObject *lists[3] = {PyList_New(count), PyList_New(count), PyList_New(count)};
-    int failed = lists[0] == NULL || lists[1] == NULL || lists[2] == NULL;
+    bool failed = lists[0] == nullptr || lists[1] == nullptr || lists[2] == nullptr;
     for (Py_ssize_t place = 0; !failed && place < count; place++) {
         Py_buffer batch;
         if (PyObject_GetBuffer(PyList_GET_ITEM(batches, place), &batch, PyBUF_SIMPLE) < 0) {
-            failed = 1;
+            failed = true;
             break;
         }
         if (batch.len < BATCH_BYTES_MIN || at < 0 || at > buffer.len || batch.len > buffer.len - at) {
             PyErr_SetString(PyExc_ValueError, "a batch does not fit");
-            failed = 1;
+            failed = true;
         } else {
             uint8_t *to = (uint8_t *)memcpy((uint8_t *)buffer.buf + at, batch.buf, (size_t)batch.len);
             write_big(write_big(write_big(to, (uint64_t)offset, 8), (uint64_t)(batch.len - LENGTH_END), 4),
@@ -403,14 +403,14 @@ static PyObject *place_batches(PyObject *Py_UNUSED(module), PyObject *args)
             long long numbers[3] = {at, offset, records};
             for (int each = 0; each < 3; each++) {
                 PyObject *number = PyLong_FromLongLong(numbers[each]);
-                failed |= number == NULL;
+                failed |= number == nullptr;
                 PyList_SET_ITEM(lists[each], place, number);
             }
         }
         PyBuffer_Release(&batch);
     }
     PyBuffer_Release(&buffer);
-    PyObject *placed = failed ? NULL : PyTuple_Pack(3, lists[0], lists[1], lists[2]);
+    PyObject *placed = failed ? nullptr : PyTuple_Pack(3, lists[0], lists[1], lists[2]);
     for (int each = 0; each < 3; each++)
         Py_XDECREF(lists[each]);
     return placed;
@@ -423,17 +423,13 @@ static PyMethodDef FUNCTIONS[] = {
      "encode_responses(pattern, requests, stored) -> bytes"},
     {"place_batches", place_batches, METH_VARARGS,
      "place_batches(buffer, position, batches, base_offset, leader_epoch, records) -> three lists"},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyModuleDef_Slot SLOTS[] = {
-#ifdef Py_mod_multiple_interpreters
     {Py_mod_multiple_interpreters, Py_MOD_PER_INTERPRETER_GIL_SUPPORTED},
-#endif
-#ifdef Py_mod_gil
     {Py_mod_gil, Py_MOD_GIL_NOT_USED},
-#endif
-    {0, NULL},
+    {},
 };
 
 static struct PyModuleDef MODULE = {

@@ -1,11 +1,10 @@
 /* Compares the weights of workers for a key. weights.py is the specification: a test compares both. */
 
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
 #include <string.h>
 
-#define SEED_BYTES 8
+constexpr int SEED_BYTES = sizeof(uint64_t);
 
 static inline uint64_t weight(uint64_t hashed, const char *seeds, Py_ssize_t place)
 {
@@ -15,13 +14,13 @@ static inline uint64_t weight(uint64_t hashed, const char *seeds, Py_ssize_t pla
     return (once ^ once >> 32) * UINT64_C(0xD6E8FEB86659FD93);
 }
 
-static PyObject *heaviest(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *heaviest(PyObject *, PyObject *args)
 {
     unsigned long long hashed;
     const char *seeds;
     Py_ssize_t nbytes, found = 0;
     if (!PyArg_ParseTuple(args, "Ky#", &hashed, &seeds, &nbytes))
-        return NULL;
+        return nullptr;
     if (nbytes < SEED_BYTES)
         return PyErr_Format(PyExc_ValueError, "there is no seed");
     uint64_t highest = 0;
@@ -35,13 +34,13 @@ static PyObject *heaviest(PyObject *Py_UNUSED(module), PyObject *args)
     return PyLong_FromSsize_t(found);
 }
 
-static PyObject *is_heaviest(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *is_heaviest(PyObject *, PyObject *args)
 {
     unsigned long long hashed;
     const char *seeds;
     Py_ssize_t nbytes, own;
     if (!PyArg_ParseTuple(args, "Ky#n", &hashed, &seeds, &nbytes, &own))
-        return NULL;
+        return nullptr;
     if (own < 0 || own >= nbytes / SEED_BYTES)
         return PyErr_Format(PyExc_IndexError, "there is no seed at this place");
     uint64_t own_weight = weight(hashed, seeds, own);
@@ -54,17 +53,13 @@ static PyObject *is_heaviest(PyObject *Py_UNUSED(module), PyObject *args)
 static PyMethodDef FUNCTIONS[] = {
     {"heaviest", heaviest, METH_VARARGS, "heaviest(hashed, seeds) -> place"},
     {"is_heaviest", is_heaviest, METH_VARARGS, "is_heaviest(hashed, seeds, place) -> bool"},
-    {NULL, NULL, 0, NULL},
+    {},
 };
 
 static PyModuleDef_Slot SLOTS[] = {
-#ifdef Py_mod_multiple_interpreters
     {Py_mod_multiple_interpreters, Py_MOD_PER_INTERPRETER_GIL_SUPPORTED},
-#endif
-#ifdef Py_mod_gil
     {Py_mod_gil, Py_MOD_GIL_NOT_USED},
-#endif
-    {0, NULL},
+    {},
 };
 
 static struct PyModuleDef MODULE = {

@@ -21,8 +21,6 @@ try:  # optional: needs a C compiler and Python's headers at installation
     from redbroker.wire import _record_set as compiled
 except ImportError:
     compiled = None  # type: ignore[assignment]
-if not hasattr(compiled, "newest_time"):  # built from an older source
-    compiled = None  # type: ignore[assignment]
 
 RECORD_BYTES_MIN = 7  # one each: length, attributes, two deltas, no key, no value, no headers
 VARLONG_BYTES_MAX = 10
@@ -161,7 +159,7 @@ def encode_columns(
     since, times_ms  the timestamps, as runs of records with the same one: run `i` begins with the record at index
                      `since[i]`, and has the timestamp `times_ms[i]`
     """
-    if hasattr(compiled, "encode_records"):  # the C module is available
+    if compiled is not None:
         encoded_headers = {index: _encode_headers(pairs) for index, pairs in headers.items() if pairs}
         return compiled.encode_records(values, keys, encoded_headers, since, times_ms)
     joined = bytearray()
@@ -282,7 +280,7 @@ def newest_time(data: Buffer, count: int, first_ms: int) -> int:
 
 def count_headers(data: Buffer) -> int:
     """Return how many headers the records state in total, up to the first malformed record. Creates no objects."""
-    if hasattr(compiled, "count_headers"):  # the C module is available
+    if compiled is not None:
         return compiled.count_headers(data)
     data = bytes(data)
     total = 0

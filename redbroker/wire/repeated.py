@@ -9,9 +9,7 @@ from redbroker.wire.records import LENGTH_END, OFFSET_AND_EPOCH, Buffer, read_he
 
 try:  # optional: needs a C compiler and Python's headers at installation
     from redbroker.wire import _repeated as compiled
-
-    compiled.encode_responses((b"", b"", b"", False), [], {})  # a TypeError if it was built from an older source
-except ImportError, TypeError:
+except ImportError:
     compiled = None  # type: ignore[assignment]
 
 __all__ = ["compiled", "place_batches"]

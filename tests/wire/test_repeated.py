@@ -1,6 +1,5 @@
 """The compiled loops accept only what the long way stores unchanged, and do the same as the loops in Python."""
 
-import runpy
 import struct
 import time
 from typing import Any
@@ -14,7 +13,6 @@ from redbroker.base.errors import KafkaError
 from redbroker.broker.api import produce
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.metadata.topic import Topic
-from redbroker.wire import repeated
 from redbroker.wire.records import Record, build_batch, crc32c
 from redbroker.wire.repeated import compiled, place_in_python
 from redbroker.wire.schema import NULL_UUID
@@ -208,17 +206,6 @@ def test_batches_are_placed_as_in_python(groups: list[list[Record]], offset: int
         buffer = bytearray(sum(map(len, batches)) + 9)
         results.append((place(memoryview(buffer), 9, batches, offset, epoch, 3), buffer))
     assert results[0] == results[1]
-
-
-def test_a_module_that_was_compiled_for_an_earlier_version_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    def encode_responses(before: bytes, after: bytes, ids: list[int], offsets: list[int], log_start: int) -> bytes:
-        return b""
-
-    assert runpy.run_path(repeated.__file__)["compiled"] is compiled
-    monkeypatch.setattr(compiled, "encode_responses", encode_responses)
-    loaded = runpy.run_path(repeated.__file__)
-    assert loaded["compiled"] is None
-    assert loaded["place_batches"] is loaded["place_in_python"]
 
 
 def test_batches_that_do_not_fit_are_an_error() -> None:
