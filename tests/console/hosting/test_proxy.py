@@ -26,8 +26,11 @@ async def worker(console: Console) -> AsyncIterator[str]:
     async with await asyncio.start_server(console, "127.0.0.1", 0) as listening:
         passes = proxy.Proxy(listening.sockets[0].getsockname()[1], "secret")
         engine: Any = RawEngine()
-        async with serving(engine, Settings(port=0, http_port=0), passes) as server:
-            yield f"http://127.0.0.1:{cast('HttpServer', server.http).port}"
+        try:
+            async with serving(engine, Settings(port=0, http_port=0), passes) as server:
+                yield f"http://127.0.0.1:{cast('HttpServer', server.http).port}"
+        finally:
+            listening.abort_clients()  # `listening` ends only after its connections, and a console may close none
 
 
 async def request(url: str, method: str = "GET", **options: Any) -> httpx.Response:
