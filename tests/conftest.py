@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 import hypothesis
-import pydantic
 import pytest
 from xdist import is_xdist_worker
 from xdist.scheduler import LoadScopeScheduling
@@ -110,17 +109,6 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
 def pytest_sessionstart(session: pytest.Session) -> None:
     if session.config.pluginmanager.hasplugin("dsession"):  # the controller of pytest-xdist
         session.config.add_cleanup(no_orphan().communicate)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Iterator[None]:
-    """`make test-lowest-versions` has a pydantic with which types with aliases are rejected."""
-    try:
-        return (yield)
-    except TypeError as error:
-        if pydantic.VERSION.startswith("2.10.") and "an alias need pydantic 2.11" in str(error):
-            pytest.skip("aliases need a later pydantic")
-        raise
 
 
 def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:

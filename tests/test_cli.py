@@ -59,9 +59,8 @@ SLOW = {
 }
 """Modules whose import needs a large part of the time of a call. The last stands for all other commands."""
 IMPORTS = """
-import atexit, sys, typer
-before = set(sys.modules)  # older versions of typer import rich
-atexit.register(lambda: print(*set(sys.modules) - before))
+import atexit, sys
+atexit.register(lambda: print(*sys.modules))
 from redbroker.cli import main
 main()
 """

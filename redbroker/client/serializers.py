@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, get_args, get_origin
 
 import orjson
-from pydantic import VERSION, BaseModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
 from redbroker.base.differences import describe_difference
@@ -25,20 +25,8 @@ from redbroker.client.values.any_value import decode_value, remove_schema_ids
 from redbroker.client.values.serdes import SchemaSerde, Serde, StringSerde, decode_string
 from redbroker.client.values.windowed_key import WindowedKey, make_windowed_serde
 
-BY_ALIAS_OR_NAME: dict[str, Any] = {} if VERSION.startswith("2.10.") else {"by_alias": True, "by_name": True}
-"""Arguments that let pydantic read a field by its alias or by its name. Version 2.10 does not have them."""
-
-
-def make_adapter(annotation: Any) -> TypeAdapter[Any]:
-    """Return pydantic's adapter for a type. Pass `**BY_ALIAS_OR_NAME` when you validate data with it.
-
-    Pydantic 2.10 lacks these arguments, so `BY_ALIAS_OR_NAME` is empty there. A field with an alias could then silently
-    get its default instead of its value. So with that version, a type that has such a field raises TypeError.
-    """
-    adapter: TypeAdapter[Any] = TypeAdapter(annotation)
-    if not BY_ALIAS_OR_NAME and "'validation_alias': " in repr(dict(adapter.core_schema)):
-        raise TypeError(f"Fields with an alias need pydantic 2.11, not {VERSION}. Fix: update pydantic.")
-    return adapter
+BY_ALIAS_OR_NAME: dict[str, Any] = {"by_alias": True, "by_name": True}
+"""Arguments for each validation. Without them, a field with an alias can get its default instead of its value."""
 
 
 def _check_bytes(value: Any) -> bytes | None:
@@ -137,7 +125,7 @@ def make_serializer(annotation: Any) -> Serde:
     try:
         if has_structs(annotation):
             return _make_msgspec_serializer(annotation)
-        adapter = make_adapter(annotation)
+        adapter: TypeAdapter[Any] = TypeAdapter(annotation)
     except Exception as error:
         raise TypeError(f"{annotation!r} is not a type for keys or values: {error}") from None
 

@@ -5,7 +5,7 @@ import math
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -14,7 +14,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, Json, SecretStr, computed_field
 from pydantic.alias_generators import to_camel
-from typing_extensions import TypedDict
 
 from redbroker.app.values.encoding import cached_serializer
 from redbroker.base.differences import describe_difference

@@ -8,12 +8,11 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 from hypothesis import strategies as st
 from pydantic import BaseModel
-from typing_extensions import TypedDict
 
 
 class Size(enum.Enum):

@@ -16,8 +16,7 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import Record
 from tests.support.schemas import BY_TOPIC, ORDER, ORDER_JSON, Order, OrderMessage, http_registry
 
-CONFIG = {**BY_TOPIC, "schema.id.serializer": getattr(schema_registry, "header_schema_id_serializer", None)}
-pytestmark = pytest.mark.skipif(not CONFIG["schema.id.serializer"], reason="this confluent-kafka writes no headers")
+CONFIG = {**BY_TOPIC, "schema.id.serializer": schema_registry.header_schema_id_serializer}
 
 
 def written(client: Any, form: str) -> Record:

@@ -1,8 +1,7 @@
 """Gives each attempt its own scope of Sentry, as Sentry's integrations do for each web request.
 
 Sentry keeps the user, tags and breadcrumbs in a mutable scope, which all copies of the context variables share.
-This module never imports Sentry, and does nothing unless the program has initialised it. It uses only
-what sentry-sdk 2.0 has.
+This module never imports Sentry, and does nothing unless the program has initialised it.
 """
 
 import contextlib
@@ -15,9 +14,10 @@ SENTRY_MODULE = "sentry_sdk"
 
 
 def find_sentry() -> Any:
-    """Return the module `sentry_sdk` if the program has initialised it, in version 2 or later. Else return None."""
+    """Return the module `sentry_sdk` if the program has initialised it. Else return None."""
     sentry = sys.modules.get(SENTRY_MODULE)
-    if hasattr(sentry, "isolation_scope") and sentry is not None and sentry.is_initialized():
+    # The function is missing while another thread imports the module.
+    if sentry is not None and hasattr(sentry, "is_initialized") and sentry.is_initialized():
         return sentry
     return None
 

@@ -7,10 +7,12 @@ from collections.abc import Callable, Iterable
 from inspect import Parameter
 from typing import Any, get_origin
 
+from pydantic import TypeAdapter
+
 from redbroker.app.shapes.node_table import NodeTable, Undescribable
 from redbroker.app.shapes.pydantic_nodes import PydanticNodes
 from redbroker.app.shapes.shape import ANY, NULL, TOO_LARGE, Field, Node, Shape, make_unknown_shape
-from redbroker.client.serializers import has_structs, make_adapter
+from redbroker.client.serializers import has_structs
 from redbroker.client.values.windowed_key import WindowedKey
 
 
@@ -60,7 +62,7 @@ def _describe_json(table: NodeTable, annotation: Any, *, writes: bool, strict_nu
         from redbroker.app.shapes.msgspec_nodes import MsgspecNodes
 
         return MsgspecNodes(table, annotation, writes=writes).describe()
-    adapter = make_adapter(annotation)
+    adapter: TypeAdapter[Any] = TypeAdapter(annotation)
     adapter.rebuild()
     return PydanticNodes(table, adapter.core_schema, writes=writes, strict_numbers=strict_numbers).describe()
 

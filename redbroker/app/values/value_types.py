@@ -18,7 +18,7 @@ from types import GenericAlias, NoneType, UnionType
 from typing import Annotated, Any, NewType, Union, get_args, get_origin, is_protocol
 
 from pydantic import BaseModel, TypeAdapter
-from typing_extensions import is_typeddict
+from typing_extensions import is_typeddict  # that of `typing` does not know this module's TypedDict
 
 from redbroker.base.callables import is_decorated
 

@@ -1,6 +1,6 @@
 """Reads an Avro value that is within RedBroker's limits, but has more levels than fastavro reads.
 
-fastavro 1.15 has a fixed limit, for which the records that `reduce_schema` adds count, too.
+fastavro has a fixed limit, for which the records that `reduce_schema` adds count, too.
 """
 
 from collections.abc import Callable

@@ -59,7 +59,7 @@ class Type:
 
     @property
     def is_empty_fixed(self) -> bool:
-        """Whether this is a fixed type of size 0. Avro allows that, but fastavro 1.15 does not."""
+        """Whether this is a fixed type of size 0. Avro allows that, but fastavro does not."""
         return self.kind == "fixed" and self.definition["size"] == 0
 
     @property

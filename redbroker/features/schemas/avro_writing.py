@@ -87,7 +87,7 @@ class PreparerBuilder:
             return None
         if avro_type.logical == "fixed-duration":
             return _encode_duration
-        if avro_type.logical == "string-uuid":  # only some versions of fastavro also check a string here
+        if avro_type.logical == "string-uuid":  # fastavro would reject a string that is no UUID
             return lambda value, _: str(value) if isinstance(value, UUID) else value
         # A key keeps fastavro's bytes, which confluent-kafka writes, too. Other bytes would move it to another
         # partition than its stored records.

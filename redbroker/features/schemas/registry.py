@@ -290,10 +290,8 @@ def _fetch_by_id(client: Any, schema_id: int | str, subject: str | None, schema_
     """Request a schema by its number, or by its GUID if the id is a string. A GUID needs no subject."""
     if isinstance(schema_id, int):
         schema = client.get_schema(schema_id, subject, schema_format)
-    elif hasattr(client, "get_schema_by_guid"):
-        schema = client.get_schema_by_guid(schema_id, schema_format)
     else:
-        raise UnreadableError("this confluent-kafka cannot request a GUID. Fix: upgrade this package")
+        schema = client.get_schema_by_guid(schema_id, schema_format)
     if not isinstance(schema.schema_str, str):
         raise TypeError("the response contains no schema")
     return schema

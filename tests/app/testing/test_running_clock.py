@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 
+import freezegun
 import pytest
 
 from redbroker import Context, RedBroker, Retry
@@ -10,7 +11,6 @@ from redbroker import Context, RedBroker, Retry
 pytestmark = pytest.mark.slow
 
 
-freezegun = pytest.importorskip("freezegun")
 FROZEN = datetime.date(2026, 3, 1)
 
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, NewType, Protocol, TypeVar
 import msgspec
 import pytest
 from pydantic import BaseModel, ConfigDict, validate_call
-from typing_extensions import TypedDict
+from typing_extensions import TypedDict  # users may have this one, which is not that of `typing`
 
 from redbroker.app.app import RedBroker
 from tests.support.apps import host_of

@@ -42,8 +42,8 @@ class Provider(CredentialProvider):
         return self.login
 
 
-class Streaming(Provider, getattr(redis.credentials, "StreamingCredentialProvider", object)):
-    """Reports a new login, as that of redis-entraid does. redis-py 5.0 lacks the base class."""
+class Streaming(Provider, redis.credentials.StreamingCredentialProvider):
+    """Reports a new login, as that of redis-entraid does."""
 
     def on_next(self, callback: Callable[[object], None]) -> None:
         self.report = callback

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Literal
 from uuid import UUID
@@ -61,7 +60,6 @@ RICH = record(
     orders={"type": "array", "items": ORDER},
     note=(["null", "string"], None),
 )
-IS_OLD = version("confluent-kafka") == "2.10.0"
 PLAIN = {"id": 1, "cents": 5}
 FIRST = {"at": datetime(2026, 1, 2, tzinfo=UTC), "day": date(2026, 1, 2), "price": Decimal("1.50"), "id": UUID(int=7)}
 RICH_PLAIN = {**FIRST, "state": "PAID", "data": b"\xff", "orders": [PLAIN], "note": None}
@@ -73,7 +71,7 @@ CASES = [
     (RICH, RICH_PLAIN, RICH_PLAIN),
     ("string", "ann", "ann"),
     ("long", -3, -3),
-    pytest.param("bytes", b"\1\2", b"\1\2", marks=pytest.mark.skipif(IS_OLD, reason="it writes a length, unlike Java")),
+    ("bytes", b"\1\2", b"\1\2"),
 ]
 
 

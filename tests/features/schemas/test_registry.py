@@ -2,7 +2,6 @@
 
 import json
 import threading
-from uuid import UUID
 
 import pytest
 from confluent_kafka.schema_registry import Schema, SchemaReference
@@ -53,8 +52,3 @@ def test_each_url_has_its_login_and_a_schema_is_missing_only_if_all_say_so() -> 
         assert "New" in ours.fetch_schema(2).text
         with pytest.raises(UnavailableError, match="HTTP 401"):
             ours.fetch_schema(3)
-
-
-def test_a_client_that_cannot_request_a_guid_names_the_fix() -> None:
-    with pytest.raises(UnavailableError, match=r"confluent-kafka cannot request a GUID\. Fix: upgrade"):
-        Registry("mock://", 30, object()).fetch_schema(str(UUID(int=1)))

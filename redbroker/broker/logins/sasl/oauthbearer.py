@@ -14,7 +14,6 @@ from urllib.parse import unquote, urlsplit
 
 import jwt
 
-from redbroker.base.errors import format_install_advice
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
 from redbroker.broker.logins.sasl.jwks import RETRY_S, KeySet, KeysUnavailable, ServerUnavailable, download, read_file
 from redbroker.security.addresses import is_loopback
@@ -46,11 +45,6 @@ class OAuthBearer(SaslMechanism):
     name = "OAUTHBEARER"
 
     def __init__(self, settings: Settings) -> None:
-        major, minor = jwt.__version__.split(".")[:2]
-        if (int(major), int(minor)) < (2, 15):  # earlier versions silently skip some checks
-            raise SettingsError(
-                f"OAUTHBEARER needs pyjwt 2.15, not {jwt.__version__}. fix: {format_install_advice('oauth')}"
-            )
         for name in ("oauth_jwks_url", "oauth_issuer", "oauth_audience"):
             if not getattr(settings, name):
                 raise SettingsError(f"OAUTHBEARER needs the setting {name}, too; without it, no token can be verified.")

@@ -20,7 +20,7 @@ from pydantic_core import core_schema, to_json
 
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
 from redbroker.base.differences import describe_difference
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, make_adapter
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error
 from redbroker.features.jobs.app.job import Job
 from redbroker.features.jobs.app.values.scalar_calls import ScalarCalls
 from redbroker.features.jobs.app.values.tagged_arguments import TaggedArguments
@@ -269,7 +269,7 @@ class Signature:
     @functools.cached_property
     def _adapter(self) -> TypeAdapter[Any]:
         """The adapter of pydantic that encodes and validates the value of a job."""
-        return make_adapter(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
+        return TypeAdapter(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
 
     @functools.cached_property
     def _has_open_type(self) -> bool:

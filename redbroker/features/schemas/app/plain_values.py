@@ -9,8 +9,10 @@ from enum import Enum
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from pydantic import TypeAdapter
+
 from redbroker.base.differences import describe_difference
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, has_structs, make_adapter, make_serializer
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, has_structs, make_serializer
 from redbroker.client.values.serdes import Serde
 from redbroker.features.schemas.app.class_names import ClassNames, with_names
 from redbroker.features.schemas.declared import Declared
@@ -55,7 +57,7 @@ def converter_for(data_type: Any) -> Converter:
             lambda value: _simplify(msgspec.to_builtins(value, builtin_types=tuple(NOT_IN_JSON))),
             lambda plain: msgspec.convert(plain, data_type),
         )
-    adapter = make_adapter(data_type)
+    adapter: TypeAdapter[Any] = TypeAdapter(data_type)
     dump = adapter.serializer.to_python
     validate = adapter.validator.validate_python
     class_names = ClassNames(adapter)

@@ -254,13 +254,6 @@ def test_a_missing_setting_turns_no_check_off(changes: dict[str, Any], message: 
         OAuthBearer(settings(**{"oauth_jwks_url": "https://issuer.example.org/jwks", **changes}))
 
 
-@pytest.mark.parametrize("version", ["2.4.0", "2.14.0"])
-def test_an_earlier_pyjwt_verifies_no_token(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(jwt, "__version__", version)
-    with pytest.raises(SettingsError, match=rf"needs pyjwt 2.15, not {version}. fix: .*\[oauth\]"):
-        OAuthBearer(settings(oauth_jwks_url="file:///jwks.json"))
-
-
 async def test_wrong_settings_stop_the_start(tmp_path: Path, issuer: Issuer, moved: Issuer) -> None:
     worker = Authority(tmp_path).issue("worker", "127.0.0.1")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -15,7 +15,7 @@ from pydantic_core import from_json, to_json
 
 from redbroker.base.differences import describe_difference, get_parts
 from redbroker.client.config import warn_once
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, make_adapter
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error
 from redbroker.features.jobs.app.values.tagged_json import (
     RefusedValue,
     TagWriter,
@@ -126,10 +126,10 @@ class ValueCodec:
 
 def build_adapter(build_schema: Callable[[Any, Any], Any], annotation: Any) -> TypeAdapter[Any]:
     """Return pydantic's adapter for the schema that `build_schema` makes of an annotation."""
-    return make_adapter(Annotated[Any, GetPydanticSchema(lambda _, handler: build_schema(annotation, handler))])
+    return TypeAdapter(Annotated[Any, GetPydanticSchema(lambda _, handler: build_schema(annotation, handler))])
 
 
-get_class_adapter = functools.lru_cache(maxsize=256)(make_adapter)
+get_class_adapter = functools.lru_cache(maxsize=256)(TypeAdapter)
 
 
 def create_instance(cls: Any, content: Any) -> Any:
