@@ -152,8 +152,8 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
 async def await_shielded[T](task: asyncio.Future[T]) -> T:
     """Return the result of a task, or raise its error. A cancellation of the caller does not cancel the task.
 
-    Use this instead of `asyncio.shield`. From Python 3.14 on, if the caller is cancelled and the task fails later,
-    `asyncio.shield` logs the task's error, even if other code handles it.
+    Use this instead of `asyncio.shield`, which logs the task's error if the caller is cancelled and the task fails
+    later, even if other code handles it.
     """
     if not task.done():
         await asyncio.wait((task,))

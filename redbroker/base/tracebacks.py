@@ -37,8 +37,8 @@ def list_linked_errors(error: BaseException) -> list[BaseException]:
 def list_lines(error: BaseException) -> list[Line]:
     """Return the lines of an error's traceback, the outermost first."""
     stack = traceback.walk_tb(error.__traceback__)
-    # A signal handler can raise at an instruction without a line. Its number is None or -1, by the version of Python.
-    return [(frame.f_code.co_filename, max(number or 0, 0), frame.f_code.co_name) for frame, number in stack]
+    # A signal handler can raise at an instruction without a line. Its number is None.
+    return [(frame.f_code.co_filename, number or 0, frame.f_code.co_name) for frame, number in stack]
 
 
 def build_traceback(lines: Sequence[Line]) -> TracebackType | None:

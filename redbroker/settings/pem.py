@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 def create_client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
     """Return a TLS context for connections to servers that the CAs in `ca_file` have signed (None: the system's).
 
-    With `ca_file`, every version of Python checks the same: the signer, the name and the dates. Python 3.13 would also
-    demand the exact form of RFC 5280, which many private CAs do not follow, such as that of Memorystore.
+    With `ca_file`, it checks the signer, the name and the dates. By default, Python would also demand the
+    exact form of RFC 5280, which many private CAs do not follow, such as that of Memorystore.
 
     Raises a `SettingsError` that names `setting` if the file cannot be used.
     """

@@ -1,4 +1,4 @@
-"""Annotations that only type checkers know change nothing for the others. From Python 3.14 on, they need no quotes."""
+"""Annotations that only type checkers know change nothing for the others. They need no quotes."""
 
 import sys
 from types import ModuleType
@@ -101,7 +101,7 @@ async def check(caplog):
 """
 
 
-@pytest.mark.parametrize("start", ["from __future__ import annotations", *[""] * (sys.version_info >= (3, 14))])
+@pytest.mark.parametrize("start", ["from __future__ import annotations", ""])
 async def test_all_kinds_of_functions_work_with_unknown_names(
     start: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -133,6 +133,6 @@ def test_a_stored_traceback_gives_the_location_that_the_log_shows(fail: Callable
 
 def test_the_standard_library_of_another_machine_is_no_location() -> None:
     own_frame = '  File "/app/shop.py", line 3, in bill\n'
-    standard_frame = '  File "/opt/other/lib/python3.13/json/decoder.py", line 9, in decode\n'
+    standard_frame = '  File "/opt/other/lib/python3.14/json/decoder.py", line 9, in decode\n'
     assert parse_error_location(own_frame + standard_frame) == "shop.py:3 in bill"
     assert parse_error_location(standard_frame) == ""

@@ -29,7 +29,7 @@ def pyright(*files: Path) -> subprocess.CompletedProcess[str] | str:
         config = {
             "include": [os.path.relpath(each, folder) for each in files],  # it ignores absolute paths
             "extraPaths": [str(ROOT)],
-            "pythonVersion": "3.11",
+            "pythonVersion": "3.14",
             "typeCheckingMode": "strict",
             "reportUnknownVariableType": False,  # it reports each topic with `value=dict`
             "reportUnnecessaryTypeIgnoreComment": True,  # a line that is wrong on purpose must be reported

@@ -322,7 +322,7 @@ class Handler:
 
     def _build_timeout_error(self, cancellation: BaseException | None) -> TimeoutError:
         """Return the error for `timeout_s`, with the traceback of the cancellation: it shows where the function was."""
-        while isinstance(cancellation, TimeoutError):  # since Python 3.13, asyncio chains an extra TimeoutError
+        while isinstance(cancellation, TimeoutError):  # asyncio chains an extra TimeoutError
             cancellation = cancellation.__context__
         error = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
         return error.with_traceback(None if cancellation is None else cancellation.__traceback__)

@@ -76,6 +76,6 @@ class TimeLimit:
             self.resume()
 
     def _reschedule(self, end_s: float | None) -> None:
-        # The call may have ended, while a task that it has started still waits. Early Python 3.11 asserts that.
-        with contextlib.suppress(RuntimeError, AssertionError):
+        # The call may have ended, while a task that it has started still waits.
+        with contextlib.suppress(RuntimeError):
             self._timer.reschedule(end_s)

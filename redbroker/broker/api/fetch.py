@@ -123,7 +123,6 @@ SESSIONS_SINCE = 7
 IDS_SINCE = 13
 READ_COMMITTED = 1
 UNKNOWN_OFFSET = -1
-READ_TOPIC = Permission.READ_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
 EXPECTED_ERRORS = frozenset(
     {
@@ -177,7 +176,7 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
     by_id = ctx.version >= IDS_SINCE
     committed = request.isolation_level == READ_COMMITTED
     topic_keys = [partition.topic_id if by_id else partition.topic for partition in session.partitions]
-    topics = await find_topics(ctx, READ_TOPIC, topic_keys)
+    topics = await find_topics(ctx, Permission.READ_TOPIC, topic_keys)
     for partition, topic in zip(session.partitions, topics, strict=True):
         if not isinstance(topic, Topic):
             results[partition] = build_error_result(partition, KafkaError(topic), request)
@@ -308,7 +307,7 @@ def reject_denied_reads(reads: Sequence[Read], outcomes: list[Outcome], ctx: Req
     """
     any_denied = False
     for index, read in enumerate(reads):
-        if not ctx.allows(READ_TOPIC, read.topic.name):
+        if not ctx.allows(Permission.READ_TOPIC, read.topic.name):
             outcomes[index] = KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
             any_denied = True
     return any_denied

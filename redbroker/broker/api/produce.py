@@ -103,7 +103,6 @@ ZSTD_SINCE = 7
 ZSTD = 4
 UNKNOWN_OFFSET = -1
 NO_TIMESTAMP = -1
-WRITE_TOPIC = Permission.WRITE_TOPIC  # in Python 3.11, the attribute of an enum is slow
 
 READ_BYTES_MAX = 1 << 20
 """In a larger request, records are read in a thread, even if they are not compressed."""
@@ -145,7 +144,7 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
     try:
         for topic_data in request.topic_data:
             key = topic_data.topic_id if by_id else topic_data.name
-            topic = reloaded_topics.get(key) or find_cached_topic(ctx, WRITE_TOPIC, key)
+            topic = reloaded_topics.get(key) or find_cached_topic(ctx, Permission.WRITE_TOPIC, key)
             if isinstance(topic, ErrorCode) and topic in UNKNOWN_TOPIC_ERRORS and not reloaded_topics:
                 turn = turn or order.reserve()
                 reloaded_topics = await find_all_topics(request, ctx, by_id=by_id)
@@ -221,7 +220,7 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 async def find_all_topics(request: Any, ctx: RequestContext, *, by_id: bool) -> dict[Any, Topic | ErrorCode]:
     """Return each topic of the request, or its error code, by its name or id. Ask Redis once for all unknown ones."""
     keys = [topic_data.topic_id if by_id else topic_data.name for topic_data in request.topic_data]
-    topics = await find_topics(ctx, WRITE_TOPIC, keys)
+    topics = await find_topics(ctx, Permission.WRITE_TOPIC, keys)
     return dict(zip(keys, topics, strict=True))
 
 

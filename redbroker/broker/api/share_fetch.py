@@ -100,7 +100,6 @@ TopicResult = API.response.struct("responses")
 PartitionResult = API.response.struct("responses.partitions")
 Acquired = API.response.struct("responses.partitions.acquired_records")
 
-READ_TOPIC = Permission.READ_TOPIC
 RECORD_LIMIT = 1
 """The mode in which `max_records` is never exceeded."""
 
@@ -219,7 +218,9 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
         except Draining:
             break
         if ctx.permissions_changed:
-            may_read_all = all(ctx.allows(READ_TOPIC, topic.name, quiet=True) for topic, _ in readable.values())
+            may_read_all = all(
+                ctx.allows(Permission.READ_TOPIC, topic.name, quiet=True) for topic, _ in readable.values()
+            )
             if not may_read_all:
                 request.max_wait_ms = 0  # begin again, to reject these topics, but do not wait again
                 return await acquire_records(request, session, ctx)
@@ -239,7 +240,7 @@ async def find_session_topics(
 ) -> tuple[Readable, dict[Partition, KafkaError]]:
     """Return the partitions of a session that the client can read, and the error of each other one."""
     partitions = list(session.partitions)
-    topics = await find_topics(ctx, READ_TOPIC, [topic_id for topic_id, _ in partitions])
+    topics = await find_topics(ctx, Permission.READ_TOPIC, [topic_id for topic_id, _ in partitions])
     readable = {}
     errors = {}
     for partition, topic_or_error in zip(partitions, topics, strict=True):

@@ -18,7 +18,6 @@ from redbroker.broker.api.fetch import API as FETCH
 from redbroker.broker.api.fetch import (
     IDS_SINCE,
     READ_COMMITTED,
-    READ_TOPIC,
     build_partition_result,
     build_read,
     build_response,
@@ -27,6 +26,7 @@ from redbroker.broker.api.fetch import (
 from redbroker.broker.dispatch import Request, encode_response
 from redbroker.broker.state.fetch_sessions import SESSIONLESS_EPOCH, FetchedPartition
 from redbroker.engine.log.log import Read, ReadResult
+from redbroker.security.permissions import Permission
 from redbroker.wire.primitives import to_uvarint
 
 if TYPE_CHECKING:
@@ -217,7 +217,7 @@ def _plan_reads(
         if name_or_id is not previous_name_or_id:  # neighbours of one topic share the look-up and the check
             previous_name_or_id = name_or_id
             topic = topics.get(partition.topic) if partition.topic else topics.by_id(partition.topic_id)
-            if topic is None or not broker.authorizer.allows(client, READ_TOPIC, topic.name):
+            if topic is None or not broker.authorizer.allows(client, Permission.READ_TOPIC, topic.name):
                 return None
         if topic is None or not 0 <= partition.partition < topic.partitions or partition.last_fetched_epoch >= 0:
             return None

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api.produce import API as PRODUCE
 from redbroker.broker.api.produce import (
-    WRITE_TOPIC,
     ZSTD,
     ZSTD_SINCE,
     PartitionResult,
@@ -33,6 +32,7 @@ from redbroker.broker.dispatch import Request, encode_response
 from redbroker.broker.requests.topic_lookup import translate_outdated_topic
 from redbroker.engine.log.appends import PendingBatches
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
+from redbroker.security.permissions import Permission
 from redbroker.wire.frame import REQUEST_START, read_request_header
 from redbroker.wire.record_set import INT64_MAX
 from redbroker.wire.records import Buffer, crc32c, read_header
@@ -310,7 +310,7 @@ def learn_produce(
         return None
     frame = records.obj  # `records` is a memoryview of a part of the frame
     _, header_bytes = read_request_header(frame, request.codec.flexible)
-    if header_bytes > HEADER_BYTES_MAX or not broker.authorizer.allows(session, WRITE_TOPIC, topic.name):
+    if header_bytes > HEADER_BYTES_MAX or not broker.authorizer.allows(session, Permission.WRITE_TOPIC, topic.name):
         return None
     return RepeatedProduce(broker, request, topic, bytes(frame[:header_bytes]), written)
 

@@ -4,13 +4,13 @@ import pytest
 
 from redbroker.admin.doctor.interpreter import describe_interpreter
 
-PYENV = "'--prefix=/home/me/.pyenv/versions/3.12.1' '--enable-shared' 'LDFLAGS=-L/home/me/.pyenv/versions/3.12.1/lib'"
+PYENV = "'--prefix=/home/me/.pyenv/versions/3.14.1' '--enable-shared' 'LDFLAGS=-L/home/me/.pyenv/versions/3.14.1/lib'"
 
 
 def test_a_build_by_pyenv_is_named_with_the_command_that_replaces_it() -> None:
-    assert describe_interpreter("3.12.1", PYENV) == (
-        "3.12.1, built without optimizations: a worker needs up to a fifth more processor time; fix:"
-        " PYTHON_CONFIGURE_OPTS=--enable-optimizations pyenv install --force 3.12.1"
+    assert describe_interpreter("3.14.1", PYENV) == (
+        "3.14.1, built without optimizations: a worker needs up to a fifth more processor time; fix:"
+        " PYTHON_CONFIGURE_OPTS=--enable-optimizations pyenv install --force 3.14.1"
     )
 
 
@@ -19,10 +19,10 @@ def test_a_build_by_pyenv_is_named_with_the_command_that_replaces_it() -> None:
     [
         PYENV + " '--enable-optimizations'",
         "'--enable-shared' '--prefix=/usr' '--without-ensurepip'",  # Debian, which optimises with `make profile-opt`
-        "'--enable-optimizations' '--with-lto' '--enable-shared'",  # the image python:3.13
+        "'--enable-optimizations' '--with-lto' '--enable-shared'",  # the image python:3.14
         "'--prefix=/install' '--enable-optimizations'",  # uv
         "",  # Windows
     ],
 )
 def test_other_builds_are_not(options: str) -> None:
-    assert describe_interpreter("3.12.1", options) == "3.12.1"
+    assert describe_interpreter("3.14.1", options) == "3.14.1"

@@ -1,7 +1,6 @@
 """Handlers run ahead of their results only briefly, and no record fails because it ran ahead."""
 
 import asyncio
-import sys
 from collections import Counter
 from random import Random
 from typing import Any
@@ -176,7 +175,6 @@ async def test_with_keep_order_a_rejected_result_is_retried_before_the_next_reco
     assert list((await committed(connection, "billing")).values()) == [len(sent)]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.11 starts no task eagerly")
 @pytest.mark.parametrize("keep_order", [False, True])
 async def test_a_handler_may_return_its_result_before_its_task_is_returned(
     valkey: Server, connection: Connection, keep_order: bool
@@ -193,7 +191,7 @@ async def test_a_handler_may_return_its_result_before_its_task_is_returned(
 
     loop = asyncio.get_running_loop()
     earlier_factory = loop.get_task_factory()
-    loop.set_task_factory(asyncio.eager_task_factory)  # type: ignore[attr-defined, unused-ignore]
+    loop.set_task_factory(asyncio.eager_task_factory)
     try:
         async with app, reader(connection, "receipts") as receipts:
             assert await values(receipts, len(NUMBERS)) == NUMBERS

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import time
-import types
 from typing import Any
 
 import pytest
@@ -307,25 +306,13 @@ async def test_retries_that_an_earlier_deployment_has_stored_are_handled(valkey:
 
 
 async def test_a_backoff_may_begin_before_its_task_is_returned() -> None:
-    """Python 3.12's `eager_task_factory` runs the first step of a task at once. This one does so on 3.11, too."""
+    """asyncio's `eager_task_factory` runs the first step of a task at once."""
     early_starts = []
-
-    @types.coroutine
-    def wait_for(awaited: Any) -> Any:
-        yield awaited
-
-    async def resume(coroutine: Any, awaited: Any) -> None:
-        while True:
-            await wait_for(awaited)
-            try:
-                awaited = coroutine.send(None)
-            except StopIteration:
-                return
 
     def start_backoffs_eagerly(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
         if getattr(coroutine, "__name__", "") == "_update_when_due":
             early_starts.append(coroutine)
-            coroutine = resume(coroutine, awaited=coroutine.send(None))
+            options["eager_start"] = True
         return asyncio.Task(coroutine, loop=loop, **options)
 
     bank = Bank()

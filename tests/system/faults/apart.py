@@ -20,9 +20,6 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-CLONE_FS = 0x00000200
-CLONE_NEWNS = 0x00020000
-CLONE_NEWNET = 0x40000000
 MS_REC = 0x4000
 MS_PRIVATE = 0x40000
 SIOCSIFFLAGS = 0x8914
@@ -104,19 +101,22 @@ def a_network() -> Iterator[Network]:
         for each in before:
             stack.callback(os.close, each)
         here = os.getcwd()
-        system("unshare", CLONE_NEWNET | CLONE_NEWNS)
+        try:
+            os.unshare(os.CLONE_NEWNET | os.CLONE_NEWNS)
+        except OSError as error:
+            raise NotPermitted(f"unshare: {error.strerror}") from error
         stack.callback(os.chdir, here)
         for each in before:
-            stack.callback(system, "setns", each, 0)
-        stack.callback(system, "unshare", CLONE_FS)  # stop sharing the working directory with other threads
-        system("mount", b"none", b"/", None, MS_REC | MS_PRIVATE, None)
+            stack.callback(os.setns, each)
+        stack.callback(os.unshare, os.CLONE_FS)  # stop sharing the working directory with other threads
+        make_mounts_private()
         with socket.socket() as any_socket:
             fcntl.ioctl(any_socket, SIOCSIFFLAGS, struct.pack("16sh14x", b"lo", IFF_UP))
         yield Network()
 
 
-def system(name: str, *words: int | bytes | None) -> None:
-    """A system call that Python 3.11 does not have."""
+def make_mounts_private() -> None:
+    """Keep later mounts inside this namespace. Python has no function for this system call."""
     library = ctypes.CDLL(None, use_errno=True)
-    if getattr(library, name)(*words) != 0:
-        raise NotPermitted(f"{name}: {os.strerror(ctypes.get_errno())}")
+    if library.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None) != 0:
+        raise NotPermitted(f"mount: {os.strerror(ctypes.get_errno())}")
