@@ -16,12 +16,10 @@ pytestmark = pytest.mark.slow
 
 
 PAGE = (ROOT / "docs" / "guides" / "install.md").read_text()
-FULL = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+FULL = PYPROJECT["project"]
 THIN = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
-CONTRIBUTORS_EXTRAS = {"demo", "bench", "docs", "test", "check"}
-"""The extras of the full package that users do not install."""
-
-FULL_EXTRAS = FULL["optional-dependencies"].keys() - CONTRIBUTORS_EXTRAS
+FULL_EXTRAS = set(FULL["optional-dependencies"])
 THIN_EXTRAS = set(THIN["optional-dependencies"])
 
 
@@ -34,24 +32,28 @@ def read_table(heading: str) -> list[list[str]]:
 
 def parse_requirement(requirement: str) -> tuple[str, str]:
     """Return the name and the lowest version. Fail if there is an upper limit: the page says that there is none."""
-    match = re.fullmatch(r"([\w-]+)(?:\[.*\])?>=([\d.]+)(?:,!=[\d.*]+)?(?:;.*)?", requirement)
+    match = re.fullmatch(r"([\w-]+)(?:\[.*\])?>=([\w.]+)(?:;.*)?", requirement)
     assert match, requirement
     return match[1], match[2]
 
 
 @pytest.mark.parametrize(("project", "extras"), [(THIN, THIN_EXTRAS), (FULL, FULL_EXTRAS)], ids=["sdk", "full"])
-def test_each_dependency_has_a_lowest_version_and_no_upper_limit(project: dict[str, Any], extras: set[str]) -> None:
+def test_each_dependency_begins_at_its_tested_version_and_has_no_upper_limit(
+    project: dict[str, Any], extras: set[str]
+) -> None:
     requirements = list(project["dependencies"])
     for extra in extras:
         requirements += project["optional-dependencies"][extra]
-    lowest_versions = dict(map(parse_requirement, requirements))
-    assert f"needs pydantic {lowest_versions['pydantic']} or later" in " ".join(PAGE.split())
+    packages = tomllib.loads((ROOT / "uv.lock").read_text())["package"]
+    locked = {(package["name"], package["version"]) for package in packages}
+    untested = set(map(parse_requirement, requirements)) - locked
+    assert not untested, "fix: require the versions of uv.lock, in both pyproject.toml files"
 
 
 def test_the_libraries_of_applications_have_the_versions_that_the_tests_accept() -> None:
     rows = read_table("Django, SQLAlchemy, msgspec and other libraries of your application")
     shown = {library.strip("`"): version for library, version, _ in rows}
-    test_requirements = FULL["optional-dependencies"]["test"]
+    test_requirements = PYPROJECT["dependency-groups"]["test"]
     shown_requirements = [each for each in test_requirements if each.startswith(tuple(shown))]
     accepted = dict(map(parse_requirement, shown_requirements))
     assert {"django", "sqlalchemy", "msgspec"} <= shown.keys()
