@@ -35,7 +35,7 @@ class Celery(Worker):
     name = "celery"
     title = "Celery on Valkey"
     module = "jobs_celery"
-    packages = ("celery[redis]==5.7.0", "hiredis==3.5.0", "confluent-kafka>=2.10")
+    packages = ("celery[redis]==5.7.0", "hiredis==3.5.0", "confluent-kafka>=2.17")
 
 
 class QueueLibrary(Worker):
@@ -44,7 +44,7 @@ class QueueLibrary(Worker):
     def __init__(self, title: str, *packages: str) -> None:
         self.name = title.lower()
         self.title = title
-        self.packages = (*packages, "redis==8.2.1", "hiredis==3.5.0", "uvloop==0.24.0", "confluent-kafka>=2.10")
+        self.packages = (*packages, "redis==8.2.1", "hiredis==3.5.0", "uvloop==0.24.0", "confluent-kafka>=2.17")
 
 
 class Nats(Contender):
@@ -58,7 +58,7 @@ class Nats(Contender):
         "fast-depends==3.1.0",
         "pydantic==2.14.4",
         "uvloop==0.24.0",
-        "confluent-kafka>=2.10",
+        "confluent-kafka>=2.17",
     )
 
     @contextlib.contextmanager

@@ -4,31 +4,29 @@
 #       -p 9092:9092 redbroker
 #
 # It starts only if clients must log in (REDBROKER_LISTENERS), or if REDBROKER_ALLOW_ANONYMOUS=true.
-FROM python:3.13-slim AS build
+FROM python:3.14-slim AS build
 WORKDIR /src
 # The compiler is for the decoder of records in C. Without it, a worker checks fewer batches.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/* \
+    && pip install --no-cache-dir uv==0.14.1 \
     && python -m venv /opt/redbroker
-# Install the tested versions, also of the tools that build the package. Before 25.3, pip knows only the first variable.
-ENV PIP_CONSTRAINT=/src/constraints.txt \
-    PIP_BUILD_CONSTRAINT=/src/constraints.txt
-# Dependencies have their own layer, so that a change of the code does not install them again.
-COPY pyproject.toml constraints.txt ./
-RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-        more = project['optional-dependencies']; \
-        print(*project['dependencies'], *more['tier'], *more['mirror'], *more['schemas'], sep='\n')" >requirements.txt \
-    && /opt/redbroker/bin/pip install --no-cache-dir -r requirements.txt
+ENV UV_PROJECT_ENVIRONMENT=/opt/redbroker \
+    UV_PYTHON_DOWNLOADS=never \
+    UV_COMPILE_BYTECODE=1 \
+    UV_NO_CACHE=1
+# Dependencies have their own layer, so that a change of the code does not install them again. They get the tested
+# versions of uv.lock. --inexact keeps pip, for images that add libraries to this one.
+COPY pyproject.toml uv.lock ./
+RUN uv sync --locked --inexact --all-extras --no-install-project
 COPY hatch_build.py README.md LICENSE ./
 COPY redbroker redbroker
-COPY workers workers
-RUN /opt/redbroker/bin/pip install --no-cache-dir --no-deps . \
-    && cp workers/health.py /opt/redbroker/ \
-    && cp -r workers /opt/redbroker/lib/python*/site-packages/
+RUN uv sync --locked --inexact --all-extras --no-editable
+COPY workers/health.py /opt/redbroker/
 
-FROM python:3.13-slim
+FROM python:3.14-slim
 RUN useradd --system --uid 10001 --home-dir /nonexistent --shell /usr/sbin/nologin redbroker \
     && install --directory --owner=10001 /data
 COPY --from=build /opt/redbroker /opt/redbroker

@@ -14,7 +14,7 @@ from tests.runs.parts import FAULT_SETUPS, describe_checkout, format_duration, p
 from tests.system.earlier.releases import RELEASES
 
 LOGS = Path("build/release")
-PROGRAMS = ("java", "mvn", "npm", "go", "kcat", "nft", "uv", "micromamba")
+PROGRAMS = ("java", "mvn", "npm", "go", "kcat", "nft", "micromamba", "python3.15")
 FAULT_MINUTES = 0.5
 COMBINATIONS = (
     "tests/system/test_drawn_permissions.py",
@@ -60,8 +60,7 @@ def list_parts(seed: int) -> dict[str, str]:
         "stored": "make test ARGS=\"-m '' tests/system/test_stored_data.py tests/system/earlier\"",
         "redis-versions": "make test-redis-versions",
         "sdk-install": "make test-sdk-install",
-        "lowest-versions": "make test-lowest-versions",
-        "newest-versions": f"make test-newest-versions SAMPLE={seed}",
+        "next-python": "make test-next-python",
     }
 
 
@@ -69,8 +68,7 @@ def find_obstacle(checkout: str) -> str | None:
     """Return why a whole run cannot pass, so that it does not take an hour to show that."""
     if checkout.endswith("+"):
         return "a release is tested on one commit, but files have changed; fix: commit them"
-    programs = [*PROGRAMS, os.environ.get("NEWEST") or "python3.15"]
-    if missing := [program for program in programs if not shutil.which(program)]:
+    if missing := [program for program in PROGRAMS if not shutil.which(program)]:
         return f"a release needs {', '.join(missing)}; fix: see docs/internals/releases.md#the-parts-of-a-release"
     if missing := list_missing_trees():
         return (

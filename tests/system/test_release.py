@@ -22,9 +22,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checkout:
     checkout = Checkout(tmp_path, monkeypatch)
-    for program in (*release.PROGRAMS, "python3.15"):
+    for program in release.PROGRAMS:
         checkout.install(program, "")
-    monkeypatch.delenv("NEWEST", raising=False)
     for suite in SUITES:
         Path(f"build/the trees/{suite.prefix}1.0").mkdir(parents=True, exist_ok=True)
     monkeypatch.setenv("FOLDER", "build/the trees")
@@ -47,9 +46,9 @@ def test_all_parts_run_and_their_samples_change_with_the_commit(checkout: Checko
 
 
 def test_a_failed_part_fails_the_release_and_later_parts_run(checkout: Checkout, capsys) -> None:
-    checkout.install("make", '[ "$1" != test-lowest-versions ]')
-    assert 'make release PARTS="lowest-versions"' in release.main([])
-    assert read_table(capsys) == dict.fromkeys(release.list_parts(0), "passed") | {"lowest-versions": "FAILED"}
+    checkout.install("make", '[ "$1" != test-sdk-install ]')
+    assert 'make release PARTS="sdk-install"' in release.main([])
+    assert read_table(capsys) == dict.fromkeys(release.list_parts(0), "passed") | {"sdk-install": "FAILED"}
 
 
 def test_a_timeout_on_an_overloaded_machine_is_named_and_is_no_pass(checkout: Checkout, capsys) -> None:
@@ -85,7 +84,7 @@ def test_a_single_part_runs_whole_and_requires_its_tools(checkout: Checkout, mon
 
 def test_a_run_that_cannot_pass_does_not_begin(checkout: Checkout, monkeypatch) -> None:
     assert "no part fault; fix: choose from " in release.main(["kafka-clients", "fault"])
-    monkeypatch.setenv("NEWEST", "python9")
+    monkeypatch.setattr(release, "PROGRAMS", (*release.PROGRAMS, "python9"))
     assert "needs python9; fix: " in release.main([])
     Path("new.py").touch()
     assert "fix: commit them" in release.main([])

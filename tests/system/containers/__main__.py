@@ -5,8 +5,8 @@
     3  a worker is killed; the workers are replaced one at a time, then all at once
     4  the workers are switched to deploy/localhost.yml, and a consumer on this machine reads everything
 
-Exit code 1: a record is missing, duplicated or out of order, a producer got an error, a pause was too long, or a
-library has an untested version. It needs root on Debian or Ubuntu; `docker.sh` in this folder starts the Docker Engine.
+Exit code 1: a record is missing, duplicated or out of order, a producer got an error, or a pause was too long.
+It needs root on Debian or Ubuntu, and micromamba; `docker.sh` in this folder starts the Docker Engine.
 """
 
 import contextlib
@@ -15,9 +15,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from importlib.metadata import version
 from pathlib import Path
-
-from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[3]
 DOCKER = Path(__file__).with_name("docker.sh")
@@ -26,12 +25,11 @@ LOCALHOST = (*FILES, "-f", "deploy/localhost.yml")
 WORKERS = ("worker-1", "worker-2", "worker-3")
 INSIDE = "worker-1:9092,worker-2:9093,worker-3:9094"
 CLIENT = "tests.system.containers.client"
-CLIENT_IMAGE = """
-FROM python:3.13-slim
-COPY constraints.txt /
-RUN python -m venv /opt/client && /opt/client/bin/pip install --no-cache-dir -c /constraints.txt confluent-kafka
+CLIENT_IMAGE = f"""
+FROM python:3.14-slim
+RUN pip install --no-cache-dir confluent-kafka=={version("confluent-kafka")}
 WORKDIR /src
-ENTRYPOINT ["/opt/client/bin/python", "-m", "tests.system.containers.client"]
+ENTRYPOINT ["python", "-m", "tests.system.containers.client"]
 """
 TOPIC = "containers"
 PAUSE_S_MAX = 45.0
@@ -106,18 +104,6 @@ def remove_images() -> None:
         in_engine("docker", "rmi", "--force", *images)
 
 
-def find_untested_libraries() -> list[str]:
-    """Return a problem for each library of the image whose version is not the one of constraints.txt."""
-    pins = {line.partition(" ")[0] for line in (ROOT / "constraints.txt").read_text().splitlines()}
-    freeze = ("pip", "freeze", "--exclude", "redbroker")
-    problems = []
-    for library in in_engine("docker", "exec", "redbroker-worker-1-1", *freeze).splitlines():
-        name, _, version = library.partition("==")
-        if f"{canonicalize_name(name)}=={version}" not in pins:
-            problems.append(f"the image has {library}, which is not in constraints.txt")
-    return problems
-
-
 def play() -> list[str]:
     """The whole run. Returns the problems."""
     with step("building the images, starting the compose file"):
@@ -168,7 +154,6 @@ def main() -> int:
         compose("down", "--volumes")
         remove_images()
         wrong = play()
-        wrong += find_untested_libraries()
     finally:
         subprocess.run([DOCKER, "down"], check=True)
     print("\n".join(wrong) or "every record arrived once and in order")

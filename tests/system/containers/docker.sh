@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# A separate Docker Engine for `make containers`, built from Debian packages. It needs root, but no image registry.
+# A separate Docker Engine for `make containers`, built from Debian packages. It needs root and micromamba, but
+# no image registry.
 #
 #   docker.sh up                  start the engine; the first time takes three to four minutes and 1.2 GB
 #   docker.sh run COMMAND…        run a command in the engine's system (docker, ps, kill), in the root folder of this project
@@ -32,7 +33,11 @@ build() {
     bootstrap docker.io,docker-cli,docker-buildx,docker-compose,iptables,iproute2 "$home/root"
     # One Debian replaces the base images that the project uses.
     local servers=valkey-server,valkey-tools,prometheus,prometheus-alertmanager
-    bootstrap "python3-venv,python3-dev,python-is-python3,$servers" "$home/base.tar"
+    bootstrap "$servers" "$home/base.tar"
+    # Debian has Python 3.13. That of conda-forge goes to /usr/local, as in the official image.
+    rm -rf "$home/python"
+    micromamba create --yes --quiet --prefix "$home/python" --relocate-prefix /usr/local --channel conda-forge python=3.14 pip
+    tar --append --file "$home/base.tar" --directory "$home/python" --transform 's,^\.,./usr/local,S' .
     # Debian has Valkey 8. The server of the other tests has the version of the compose file, and is first on the PATH.
     local valkey
     valkey=$(cd "$project" && .venv/bin/python -c 'from tests.support import servers; print(servers.valkey_binary())')
@@ -58,7 +63,7 @@ up() {
     echo $! >"$home/network.pid"
     for _ in {1..60}; do in_engine docker info >/dev/null 2>&1 && break; sleep 1; done
     [ "$home/ready" -nt "$0" ] && return
-    load --change 'CMD ["python3"]' python:3.13-slim
+    load --change 'CMD ["python3"]' --change "ENV SSL_CERT_FILE=$certificates" python:3.14-slim
     load --change 'WORKDIR /data' valkey/valkey:9.1-alpine
     load --change 'WORKDIR /prometheus' --change 'ENTRYPOINT ["prometheus"]' \
         --change 'CMD ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]' \
@@ -100,5 +105,5 @@ outside)
     shift
     echo "127.0.0.1 localhost worker-1 worker-2 worker-3" >"$home/hosts"
     enter unshare --mount sh -c 'mount --bind "$0" /etc/hosts && exec "$@"' "$home/hosts" "$@" ;;
-*) sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2 ;;
+*) sed -n '2,10s/^# \{0,1\}//p' "$0"; exit 2 ;;
 esac

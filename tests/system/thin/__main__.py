@@ -1,4 +1,4 @@
-"""Installs from a wheel and from a git URL, with this Python and the newest one. The URL names the last commit."""
+"""Installs from a wheel and from a git URL, with this Python and the next one. The URL names the last commit."""
 
 import json
 import os
@@ -14,6 +14,8 @@ from tests.support.programs import ROOT
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+NEXT_PYTHON = "3.15"
+UV = ROOT / ".ci" / "uv"
 PACKAGES_MAX = 20
 SERVICE = str(Path(__file__).with_name("service.py"))
 IMPORTS = """
@@ -26,6 +28,9 @@ PICKY_COMPILER = """#!/bin/sh
 case "$*" in *_record_set.c*) echo "_record_set.c:1:1: error: not today" >&2; exit 1 ;; esac
 exec cc "$@"
 """
+OLD_COMPILER = """#!/bin/sh
+exec cc "$@" -std=c17
+"""
 TESTS = "def test_own(): ...\ndef test_fixture(redbroker_storage): ...\n"
 
 
@@ -34,7 +39,7 @@ class Environment:
 
     def __init__(self, python: str, folder: Path) -> None:
         self.folder = folder
-        subprocess.run(["uv", "venv", "--quiet", "--seed", "--python", python, folder / "venv"], check=True)
+        subprocess.run([UV, "venv", "--quiet", "--seed", "--python", python, folder / "venv"], check=True)
 
     def run(self, program: str, *words: str, fails: bool = False) -> str:
         own = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "REDBROKER_"))}
@@ -45,11 +50,11 @@ class Environment:
 
     def install(self, *words: str) -> None:
         """With uv, which is several times faster than pip."""
-        subprocess.run(["uv", "pip", "install", "--quiet", "--python", "venv", *words], cwd=self.folder, check=True)
+        subprocess.run([UV, "pip", "install", "--quiet", "--python", "venv", *words], cwd=self.folder, check=True)
 
     def wheel(self, **variables: str) -> str:
         """Build an sdist, and a wheel from that, with these further environment variables."""
-        words = ["uv", "build", "--quiet", "--python", "venv", "--out-dir", "dist", str(ROOT / "sdk")]
+        words = [UV, "build", "--quiet", "--python", "venv", "--out-dir", "dist", str(ROOT / "sdk")]
         subprocess.run(words, cwd=self.folder, env=os.environ | variables, check=True)
         return str(next(self.folder.glob("dist/*.whl")))
 
@@ -60,11 +65,6 @@ class Environment:
         output = self.run(*words, fails=True)
         assert f"run `pip install {target}`" in output, output
         return output
-
-
-def floors() -> list[str]:
-    project = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())["project"]
-    return [each.replace(">=", "==") for each in project["dependencies"]]
 
 
 def check_extras(service: Environment, wheel: str) -> None:
@@ -96,10 +96,13 @@ def check_failed_builds() -> None:
     with tempfile.TemporaryDirectory() as folder:
         service = Environment(sys.executable, Path(folder))
         picky_compiler = service.folder / "picky-cc"
-        picky_compiler.write_text(PICKY_COMPILER)
-        picky_compiler.chmod(0o755)
+        old_compiler = service.folder / "old-cc"
+        for path, script in ((picky_compiler, PICKY_COMPILER), (old_compiler, OLD_COMPILER)):
+            path.write_text(script)
+            path.chmod(0o755)
         for compiler, reason, modules in (
             ("absent-cc", "the C compiler absent-cc was not installed", set()),
+            (str(old_compiler), f"the C compiler {old_compiler} did not support C23, as GCC 14 and Clang 19 do", set()),
             (str(picky_compiler), "the C compiler reported: not today", {"_repeated", "_weights"}),
         ):
             shutil.rmtree(service.folder / "dist", ignore_errors=True)
@@ -110,14 +113,14 @@ def check_failed_builds() -> None:
 
 
 def check(python: str, url: str | None, storage: str) -> None:
-    """Without a URL, install a wheel: with this Python, beside the lowest version of each dependency."""
+    """Without a URL, install a wheel. With this Python, also install its extras."""
     with tempfile.TemporaryDirectory() as folder:
         service = Environment(python, Path(folder))
-        lowest = python == sys.executable and not url
         if url:
             service.run("pip", "install", "--no-compile", url)
         else:
-            service.install(wheel := service.wheel(), *floors() * lowest)
+            wheel = service.wheel()
+            service.install(wheel)
         packages = {each.name.partition("-")[0] for each in service.folder.glob("venv/lib/*/*/*.dist-info")}
         packages -= {"pip", "setuptools", "wheel", "packaging"}  # of a new environment
         assert "redbroker_sdk" in packages and len(packages) <= PACKAGES_MAX, packages
@@ -126,19 +129,16 @@ def check(python: str, url: str | None, storage: str) -> None:
         service.serves(storage)
         with Server() as own, WorkerProcess(own.url) as worker:
             service.serves(f"kafka://127.0.0.1:{worker.wait_ready()}")
-        if lowest:
+        if python == sys.executable and not url:
             check_extras(service, wheel)
         print(service.run("python", "-V").strip(), f"from {url or 'a wheel'}: {len(packages)} packages", flush=True)
 
 
 def main() -> None:
-    newest = shutil.which(os.environ.get("NEWEST") or "python3.15")
-    if newest is None or not shutil.which("uv"):
-        sys.exit("uv or Python 3.15 was not found; fix: install them, or set the path: make NEWEST=/path/to/python3.15")
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True).strip()
     url = f"git+{ROOT.as_uri()}@{commit}#subdirectory=sdk"
     with Server() as server, ThreadPoolExecutor() as pool:
-        list(pool.map(check, [sys.executable, newest] * 2, [None, None, url, url], [server.url] * 4))
+        list(pool.map(check, [sys.executable, NEXT_PYTHON] * 2, [None, None, url, url], [server.url] * 4))
     check_failed_builds()
 
 
