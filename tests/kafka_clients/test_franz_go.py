@@ -15,7 +15,7 @@ from tests.support.tools import need
 pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
 
 PACKAGE = "github.com/twmb/franz-go"
-VERSION = "v1.22.4"
+VERSION = "v1.22.6"
 
 
 @pytest.mark.parametrize("tests", ["TestTxnEtl", "TestShareGroup"])

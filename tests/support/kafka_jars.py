@@ -3,18 +3,19 @@
 import contextlib
 import fcntl
 import hashlib
-import shutil
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support.tools import LOWEST_VERSIONS, find_version_problem
+
 VERSION = "4.4.0"
 OUTPUT_S = 240
 ARTIFACTS = {
     "org.apache.kafka": (VERSION, ("kafka_2.13", "kafka-tools", "kafka-clients", "kafka-streams-test-utils")),
-    "org.apache.logging.log4j": ("2.25.1", ("log4j-slf4j-impl", "log4j-core")),
+    "org.apache.logging.log4j": ("2.26.1", ("log4j-slf4j-impl", "log4j-core")),
 }
 OWN_TESTS = (("kafka-streams", "test"), ("kafka-streams", "test-fixtures"), ("kafka-clients", "test-fixtures"))
 LOGGING = """\
@@ -46,9 +47,10 @@ def jars() -> Path | str:
 @_locked()
 def libraries(name: str, *wanted: str) -> Path | str:
     """Return a folder with each `GROUP:ARTIFACT:VERSION` and what it needs, or the reason why there is none."""
-    if not (shutil.which("java") and shutil.which("mvn")):
-        return "no java or mvn on this machine"
-    folder = Path(tempfile.gettempdir()) / f"redbroker-{name}"
+    if problem := find_version_problem("java", "mvn"):
+        return problem
+    digest = hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]  # two versions of a library must not share a folder
+    folder = Path(tempfile.gettempdir()) / f"redbroker-{name}-{digest}"
     parts = [each.split(":") for each in wanted]
     folder.mkdir(exist_ok=True)
     if not all((folder / f"lib/{one}-{version}.jar").exists() for _, one, version in parts):
@@ -108,7 +110,8 @@ def _compiled(folder: Path, source: Path) -> Path:
     classes = folder / f"classes-{hashlib.sha256(source.read_bytes()).hexdigest()[:16]}"
     if not classes.exists():
         with tempfile.TemporaryDirectory(dir=folder) as new:
-            words = java(folder, "com.sun.tools.javac.Main", "-proc:none", "-d", f"{new}/classes", str(source))
+            options = ("--release", LOWEST_VERSIONS["java"], "-proc:none", "-d", f"{new}/classes")
+            words = java(folder, "com.sun.tools.javac.Main", *options, str(source))
             subprocess.run(words, timeout=OUTPUT_S, check=True)
             with contextlib.suppress(OSError):  # another process was faster
                 Path(new, "classes").rename(classes)

@@ -6,6 +6,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from tests.support.tools import find_version_problem
+
 NO_NPM = "no npm on this machine"
 
 
@@ -13,6 +15,8 @@ def installed(package: str, version: str, folder: Path) -> Path | str:
     """Return the `node_modules` in `folder`, with this package, or the reason why there is none."""
     if not (shutil.which("npm") and shutil.which("node")):
         return NO_NPM
+    if problem := find_version_problem("node"):
+        return problem
     modules = folder / "node_modules"
     if not modules.exists():
         folder.mkdir(exist_ok=True)

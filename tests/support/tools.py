@@ -5,9 +5,11 @@ the run says what to install. With REQUIRE_TOOLS=1, it fails.
 """
 
 import collections
+import functools
 import os
 import re
 import shutil
+import subprocess
 from collections.abc import Iterator
 from typing import NoReturn
 
@@ -15,6 +17,8 @@ import pytest
 
 SKIPPED = "Skipped: install "
 REQUIRED = re.compile("allows no skip; fix: install (.*)")
+LOWEST_VERSIONS = {"java": "25", "mvn": "3.10", "go": "1.27", "node": "26"}
+"""The programs that build and run the test clients."""
 
 
 def missing(tool: str, why: str = "") -> NoReturn:
@@ -25,8 +29,34 @@ def missing(tool: str, why: str = "") -> NoReturn:
     pytest.skip(reason, allow_module_level=True)
 
 
+def parse_version(text: str) -> list[int]:
+    """Return the numbers of the first version in a text, such as `go version go1.27.5`. Without one, return none."""
+    version = re.search(r"\d+(\.\d+)*", text)
+    return [int(number) for number in version[0].split(".")] if version else []
+
+
+@functools.cache
+def is_recent(program: str) -> bool:
+    """Return whether a program of `LOWEST_VERSIONS` is installed, in that version or a later one."""
+    if not shutil.which(program):
+        return False
+    option = "version" if program == "go" else "--version"
+    output = subprocess.run([program, option], capture_output=True, text=True).stdout
+    return parse_version(output) >= parse_version(LOWEST_VERSIONS[program])
+
+
+def find_version_problem(*programs: str) -> str | None:
+    """Return a sentence on the first of these programs that is missing or too old, or None."""
+    for program in programs:
+        if not is_recent(program):
+            return f"no {program} {LOWEST_VERSIONS[program]} or later on this machine"
+    return None
+
+
 def need(program: str, *other_names: str) -> str:
     """Return the path of a program."""
+    if program in LOWEST_VERSIONS and not is_recent(program):
+        missing(f"{program} {LOWEST_VERSIONS[program]}")
     return next(filter(None, map(shutil.which, (program, *other_names))), None) or missing(program)
 
 

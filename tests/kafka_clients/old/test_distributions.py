@@ -68,7 +68,7 @@ def sarama(tmp_path_factory: pytest.TempPathFactory) -> Installer:
         source = (HERE / "exchange.go").read_text()
         (folder / "main.go").write_text(source.replace("github.com/IBM/sarama", module.partition("@")[0]))
         prepare(go, "mod", "init", "exchange", folder=folder)
-        prepare(go, "get", module, "github.com/xdg-go/scram@v1.1.2", folder=folder)
+        prepare(go, "get", module, "github.com/xdg-go/scram@v1.4.1", folder=folder)
         prepare(go, "build", "-mod=mod", folder=folder)
         return [str(folder / "exchange")]
 

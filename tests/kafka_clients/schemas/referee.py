@@ -18,8 +18,8 @@ from tests.support import kafka_jars
 RECORDED = Path(__file__).with_name("java.jsonl")
 LIBRARIES = (
     "org.apache.avro:avro:1.12.2",
-    "com.google.protobuf:protobuf-java-util:4.36.2",
-    "com.google.protobuf:protobuf-java:4.36.2",
+    "com.google.protobuf:protobuf-java-util:4.37.1",
+    "com.google.protobuf:protobuf-java:4.37.1",
 )
 Case = dict[str, Any]
 
