@@ -23,13 +23,8 @@ METADATA_MAX = 4_096
 
 
 async def load_noted_positions(cluster: Cluster, name: str) -> dict[TopicPartition, GroupPosition]:
-    """Return the positions in which a group has finished records after its offset. Workers up to 0.10 know of none."""
-    try:
-        return parse_done_rows(await cluster.load_report(catalog.GROUP_DONE, name))
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
-        return {}
+    """Return the positions in which a group has finished records after its offset."""
+    return parse_done_rows(await cluster.load_report(catalog.GROUP_DONE, name))
 
 
 async def load_read_starts(cluster: Cluster, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
@@ -57,8 +52,8 @@ async def store_positions(
 ) -> None:
     """Commit positions, with their ledgers of skipped events, for a consumer group without members.
 
-    A note is stored in the metadata if it fits, because version 0.11 reads it only there. Otherwise it becomes a new
-    journal. `planned` is that of `Cluster.move_offsets`.
+    A note is stored in the metadata if it fits. Otherwise it becomes a new journal. `planned` is that of
+    `Cluster.move_offsets`.
     """
     offsets = {partition: position.offset for partition, position in positions.items()}
 

@@ -55,7 +55,7 @@ async def plan_key_request(
 ) -> KeyPlan:
     """Return the request for these positions, for the keys with this cause, or else for all that wait now.
 
-    Raises a KafkaError if the caller may not make it, or a member cannot follow it.
+    Raises a KafkaError if the caller may not make it, or no member can follow it.
     """
     await cluster.require_permission(Permission.READ_GROUP, group)
     parsed_positions = sorted(set(map(parse_position, positions)))
@@ -82,12 +82,6 @@ async def plan_key_request(
             require_dlq(group, row)
     members = sorted({row["member"] for row in owner_rows})
     readiness = await cluster.load_report(catalog.GROUP_KEY_READINESS, group)
-    if set(members) & set(readiness["older_members"]):
-        raise KafkaError(
-            ErrorCode.UNSUPPORTED_VERSION,
-            f"A process of group {group}, or the worker that it uses, has version 0.11 or older, which can only give up"
-            " one record at a time. Fix: update it. A restart also tries all waiting keys at once.",
-        )
     request = KeyRequest(
         id=secrets.token_hex(8),
         action=action,

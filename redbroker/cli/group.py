@@ -232,7 +232,7 @@ def give_up(
     from redbroker.cli.give_up import confirm_and_give_up
     from redbroker.cli.key_requests import confirm_and_request
 
-    if len(positions) == 1:  # processes and workers of 0.11 can do this, too
+    if len(positions) == 1:  # for a single record, the command shows its error and its outcome
         confirm_and_give_up(settings, name, positions[0], output=output, yes=yes, dry_run=dry_run)
         return
     confirm_and_request(

@@ -19,7 +19,6 @@ from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import plan_rename
 from redbroker.admin.renaming.succession import Succession, take_over_group
-from redbroker.admin.reports import catalog
 from redbroker.base.types import TopicPartition
 from redbroker.cli.lag import measure_behind, render
 from redbroker.engine import Engine
@@ -110,9 +109,6 @@ async def test_a_seek_to_the_start_replays_although_retention_has_passed_the_com
 
 async def test_a_large_note_gets_through_a_seek_and_a_rename(engine: Engine, cluster: Cluster) -> None:
     await commit_position(engine, MANY, END, "journal")
-    [row] = await cluster.load_report(catalog.GROUP_DONE, "billing")
-    assert row["note"] == ""  # the command of 0.11 would commit it
-
     await groups.seek(cluster, "billing", {ORDERS: 1})
     assert await list_open_offsets(engine, END) == MANY[1:]
     plan = await plan_rename(cluster, "billing", "invoicing")
@@ -124,7 +120,7 @@ async def test_a_large_note_gets_through_a_seek_and_a_rename(engine: Engine, clu
 
     await groups.seek(cluster, "invoicing", {ORDERS: MANY[-5]})
     commit = (await engine.offsets.fetch("invoicing"))[ORDERS]
-    assert parse_done(commit.offset, commit.metadata) is not None  # where 0.11 finds it
+    assert parse_done(commit.offset, commit.metadata) is not None  # it fits into the metadata now
     assert await list_open_offsets(engine, END, "invoicing") == MANY[-5:]
 
 

@@ -12,7 +12,6 @@ from anyio.from_thread import start_blocking_portal
 from redbroker import Connection, RedBroker, Retry
 from redbroker.admin.key_requests import plan_key_request, request_and_wait
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.reports import catalog
 from redbroker.admin.reports.problems import waiting_work
 from redbroker.app.handlers import key_reporter
 from redbroker.engine.audit.stored_audit import Part
@@ -178,19 +177,6 @@ def test_keys_of_an_outage_are_tried_and_given_up(teams: Teams) -> None:
         result = shop.commands(f"group give-up {shop.name} --all --yes")
         assert "by themselves" in result.err
         assert "1 dead letter" in result.out
-
-
-def test_a_member_that_gets_no_requests_still_gives_up_single_records(
-    teams: Teams, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(catalog, "GROUP_KEY_REQUESTS", catalog.Report("group.unknown"))  # as for a worker of 0.11
-    shop = Shop(teams, "older", "kafka")
-    shop.send("kim-1")
-    with shop.run():
-        wait_for_keys(shop, 1)
-        for command in ("give-up", "try-now"):
-            assert "0.11 or older" in teams.redis.error(f"group {command} {shop.name} --all --yes")
-        assert "dead letter in" in teams.redis.out(f"group give-up {shop.name} {shop.name}:0:0 --yes")
 
 
 @pytest.mark.parametrize("words", ["", "--all --cause x", "a:0:0 --all"])

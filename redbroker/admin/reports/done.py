@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from redbroker.base.types import TopicPartition
-from redbroker.engine.rules.done_journal import parse_pointer
 from redbroker.engine.rules.done_records import format_done
 from redbroker.engine.rules.group_position import GroupPosition
 
@@ -22,9 +21,9 @@ class DoneRow(TypedDict):
     partition: int
     committed: int
     note: str
-    """The note that the metadata itself has, or "". Commands of 0.11 copy it into another commit."""
+    """The note of the commit, from its metadata or its journal. It can have any length."""
     journal_note: NotRequired[str]
-    """The note of the journal, if the commit has one. It can have any length."""
+    """Where a worker of 0.12.0 puts the note of a journal. It replaces `note`."""
 
 
 async def load_done(engine: Engine, request: ReportRequest) -> list[DoneRow]:
@@ -43,12 +42,8 @@ async def load_done_rows(
         position = await positions.load(group, key, commit)
         if position.done is None:
             continue
-        row = DoneRow(topic=key.topic, partition=key.partition, committed=position.offset, note=_format_note(position))
-        if parse_pointer(commit.offset, commit.metadata):
-            in_metadata = GroupPosition.parse(position.offset, commit.metadata, journal_entries=())
-            row["journal_note"] = row["note"]
-            row["note"] = _format_note(in_metadata.cut_at(position.done.end))
-        rows.append(row)
+        note = format_done(position.offset, position.done.pack())
+        rows.append(DoneRow(topic=key.topic, partition=key.partition, committed=position.offset, note=note))
     return rows
 
 
@@ -59,7 +54,3 @@ def parse_done_rows(rows: list[DoneRow]) -> dict[TopicPartition, GroupPosition]:
         position = GroupPosition.parse(row["committed"], row.get("journal_note", row["note"]), journal_entries=())
         positions[TopicPartition(row["topic"], row["partition"])] = position
     return positions
-
-
-def _format_note(position: GroupPosition) -> str:
-    return "" if position.done is None else format_done(position.offset, position.done.pack())

@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING, TypedDict
 
-from redbroker.admin.reports.waiting_keys import load_reports
 from redbroker.base.errors import UsageError
 from redbroker.engine.reports.key_reports import NAME_SUFFIX
 from redbroker.engine.reports.key_requests import (
@@ -32,10 +31,11 @@ class RequestRow(TypedDict):
 
 
 class Readiness(TypedDict):
-    """The time of the group's Redis, and the members with waiting keys that cannot follow a request."""
+    """The time of the group's Redis."""
 
     now_ms: int
     older_members: list[str]
+    """Always empty. Commands of 0.12.0 require this key."""
 
 
 class RequestProgress(TypedDict):
@@ -76,10 +76,7 @@ async def load_requests(engine: Engine, request: ReportRequest) -> list[RequestR
 
 async def load_readiness(engine: Engine, request: ReportRequest) -> Readiness:
     """Return what a command must know before it makes a request."""
-    group = await engine.groups.get(request.name)
-    reports = {} if group is None else await load_reports(engine, request.name, group)
-    older_members = [member_id for member_id, report in reports.items() if not report.takes_requests]
-    return {"now_ms": await engine.activity.now_ms(request.name), "older_members": older_members}
+    return {"now_ms": await engine.activity.now_ms(request.name), "older_members": []}
 
 
 async def load_progress(engine: Engine, request: ReportRequest) -> RequestProgress:

@@ -130,7 +130,7 @@ async def decode_group_backlog(
         group, positions = await _find_positions(cluster, subscription)
         for name in sorted(select_retry_topics_of(topic.name, group, cluster.get_topics())):
             async for records in read_unhandled(cluster, name, positions, backlog):
-                # Earlier versions let several groups share a retry topic.
+                # Groups share a retry topic if its name is ambiguous.
                 retries = [record for record in records if parse_history(record).group in ("", group)]
                 await load_schemas(topic, retries)
                 backlog.decode(retries)
@@ -164,23 +164,18 @@ async def _decode_delayed_events(cluster: Cluster, topic: TypedTopic[Any, Any], 
     """Decode the events that wait for their time. They move to the log, so call this before reading that."""
     if await cluster.find_topic(topic.name) is None:
         return
-    try:
-        rows = await cluster.load_report(catalog.TOPIC_DELAYED_EVENTS, topic.name)
-        if any(row["undecided"] for row in rows):
-            backlog.problems.append("Some delayed events are kept back, because their transaction is undecided.")
-        for partition in [partition for partition, row in enumerate(rows) if row["count"]]:
-            async for events in _read_delayed_events(cluster, topic.name, partition):
-                room = backlog.records_max - backlog.delayed_count
-                await load_schemas(topic, events[:room])
-                for event in events[:room]:
-                    backlog.decode_delayed_event(event)
-                if len(events) > room:
-                    backlog.has_more_delayed = True
-                    return
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
-        backlog.problems.append("Older workers do not list delayed events.")
+    rows = await cluster.load_report(catalog.TOPIC_DELAYED_EVENTS, topic.name)
+    if any(row["undecided"] for row in rows):
+        backlog.problems.append("Some delayed events are kept back, because their transaction is undecided.")
+    for partition in [partition for partition, row in enumerate(rows) if row["count"]]:
+        async for events in _read_delayed_events(cluster, topic.name, partition):
+            room = backlog.records_max - backlog.delayed_count
+            await load_schemas(topic, events[:room])
+            for event in events[:room]:
+                backlog.decode_delayed_event(event)
+            if len(events) > room:
+                backlog.has_more_delayed = True
+                return
 
 
 async def _read_delayed_events(cluster: Cluster, name: str, partition: int) -> AsyncIterator[list[ConsumerRecord]]:
@@ -275,7 +270,7 @@ async def _find_hidden_retries(cluster: Cluster, group: str, topic: str) -> list
     try:
         waiting_counts = await cluster.load_report(catalog.GROUP_HIDDEN_RETRIES, group, topic=topic)
     except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+        if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # Apache Kafka
             raise
         return []
     return [name for name, count in waiting_counts.items() if count]

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 ON_APACHE_KAFKA = "Apache Kafka does not store the types of services"
-OLDER_WORKER = "the worker is older than this command, and does not store the types of services. Fix: update it"
 HIDDEN_GROUPS = "this login may describe only some groups, so others may read the topic, too"
 
 
@@ -89,12 +88,7 @@ async def _load_declarations(cluster: Cluster, topics: Sequence[str]) -> Declara
 
     if isinstance(cluster, OnKafka):
         return ON_APACHE_KAFKA
-    try:
-        return await cluster.load_report(catalog.DECLARATIONS, topics=",".join(topics))
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
-        return OLDER_WORKER
+    return await cluster.load_report(catalog.DECLARATIONS, topics=",".join(topics))
 
 
 async def _explain_missing(cluster: Cluster, topic: str, *, is_read: bool) -> Result:

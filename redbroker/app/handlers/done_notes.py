@@ -1,8 +1,8 @@
 """Keeps the notes of done records (`engine/rules/done_records.py`) of the partitions of one subscription.
 
 A commit gets a note if records are done behind one that has failed or is slow. A small note is part of the metadata,
-and a large one is a journal. Apache Kafka has no journals, and `exactly_once` uses none. Then a partition `is_full`
-before its note outgrows the metadata, and is read no further.
+and a large one is a journal. Apache Kafka has no journals. There, a partition `is_full` before its note outgrows the
+metadata, and is read no further.
 
 A note is only ever replaced by one that says more. If the new one cannot be stored, the old one stays.
 """
@@ -41,7 +41,6 @@ log = logging.getLogger(__name__)
 METADATA_MAX = 4_096
 DELIVERY_CHARACTERS = 100
 """A note leaves so much of the metadata for the counts of deliveries."""
-POINTER_CHARACTERS = 120
 FULL_SHARE = 0.8
 """Of the room in the metadata. The rest is for the records that are read already."""
 SMALL_RECORDS_MAX = 1_000
@@ -56,7 +55,7 @@ UNMEASURED_SHARE = 0.05
 
 
 class _Note(NamedTuple):
-    """The note for the next commit: `packed` for the metadata, a `pointer`, or both."""
+    """The note for the next commit: `packed` for the metadata, or a `pointer`. An inherited one can have both."""
 
     end: int = 0
     packed: str = ""
@@ -91,8 +90,6 @@ class _Partition:
     """That of the last `OwnNote`."""
     noted_count: int = 0
     """The `done_count` of the backlog when `note` was made."""
-    needs_last_note: bool = False
-    """Whether this member has written a journal, and not yet the note for version 0.11 that a last commit adds."""
     tried_count: int = 0
     next_try_s: float = 0.0
     is_full: bool = False
@@ -105,8 +102,7 @@ class _Partition:
 class DoneNotes:
     """The notes of one subscription. It follows and keeps any note of an earlier owner.
 
-    writes           whether it makes notes of its own
-    writes_journals  whether these may be journals
+    writes  whether it makes notes of its own
     """
 
     def __init__(
@@ -118,7 +114,6 @@ class DoneNotes:
         bookkeeping: Bookkeeping,
         *,
         writes: bool,
-        writes_journals: bool,
     ) -> None:
         self._group = group
         self._consumer = consumer
@@ -126,7 +121,6 @@ class DoneNotes:
         self._skipped_events = skipped_events
         self._bookkeeping = bookkeeping
         self._writes = writes
-        self._writes_journals = writes_journals
         self._metadata_max = METADATA_MAX  # until the cluster rejects that
         self._partitions: dict[TopicPartition, _Partition] = {}
         self.catching_up: set[TopicPartition] = set()
@@ -178,7 +172,7 @@ class DoneNotes:
         owned = self._partitions[partition]
         unmeasured_max = max(UNMEASURED_MIN, len(owned.backlog.unfinished) * UNMEASURED_SHARE)
         is_due = owned.backlog.done_count - owned.tried_count >= unmeasured_max
-        if is_due and self.is_writing(partition) and not self._may_write_journal():
+        if is_due and self.is_writing(partition) and not self._journals.is_supported:
             self._renew_in_metadata(partition, owned)
 
     # --- committing ----------------------------------------------------------------------------------------------
@@ -188,16 +182,15 @@ class DoneNotes:
         now_s = time.monotonic()
         renewals = []
         for partition, owned in self._partitions.items():
-            is_last = partition in closing
             _look_for_slow_record(owned, now_s)
-            if is_last:
-                is_due = owned.noted_count != owned.backlog.done_count or owned.needs_last_note
+            if partition in closing:
+                is_due = owned.noted_count != owned.backlog.done_count
             else:
                 has_news = owned.tried_count != owned.backlog.done_count
                 is_due = has_news and now_s >= owned.next_try_s and self.is_ahead(partition)
             has_gap = max(owned.note.end, owned.backlog.done_end) > owned.backlog.first_unfinished
             if is_due and has_gap and self._may_write(partition):
-                renewals.append(self._renew(partition, owned, timeout_s, is_last=is_last))
+                renewals.append(self._renew(partition, owned, timeout_s))
         if renewals:
             await asyncio.gather(*renewals)
 
@@ -286,9 +279,6 @@ class DoneNotes:
     def _may_write(self, partition: TopicPartition) -> bool:
         return self._writes and not self._skipped_events.has_copies(partition)
 
-    def _may_write_journal(self) -> bool:
-        return self._writes_journals and self._journals.is_supported
-
     def _look(self, partition: TopicPartition, owned: _Partition) -> OwnNote:
         """Return what is done now, and remember that a note of it was tried."""
         own_note = OwnNote(
@@ -305,10 +295,10 @@ class DoneNotes:
     def _measure_room(self, partition: TopicPartition) -> int:
         return self._metadata_max - DELIVERY_CHARACTERS - self._skipped_events.measure_ledger(partition)
 
-    async def _renew(self, partition: TopicPartition, owned: _Partition, timeout_s: float, *, is_last: bool) -> None:
+    async def _renew(self, partition: TopicPartition, owned: _Partition, timeout_s: float) -> None:
         if self._partitions.get(partition) is not owned:  # it was lost before this task began
             return
-        if not self._may_write_journal():
+        if not self._journals.is_supported:
             self._renew_in_metadata(partition, owned)
             return
         own_note = self._look(partition, owned)
@@ -317,8 +307,6 @@ class DoneNotes:
         if own_note.open_count <= SMALL_RECORDS_MAX and _put_in_metadata(owned, own_note.describe(), room):
             owned.is_full = False
             return
-        # In a rollback, version 0.11 takes over. It reads only the metadata.
-        packed = own_note.describe(names_keys=True).pack() if is_last else ""
         try:
             async with asyncio.timeout(timeout_s):
                 pointer = await owned.journal.write(own_note)
@@ -335,10 +323,8 @@ class DoneNotes:
             owned.tried_count = -1
             owned.next_try_s = time.monotonic() + own_note.open_count / RECORDS_PER_S
             return
-        fits = len(packed) + POINTER_CHARACTERS <= room
-        owned.note = _Note(pointer.end, packed if fits else "", pointer, owned.journal.contains)
+        owned.note = _Note(pointer.end, pointer=pointer, is_own_done=owned.journal.contains)
         owned.noted_count = done_count
-        owned.needs_last_note = not is_last
         owned.is_full = False
 
     def _renew_in_metadata(self, partition: TopicPartition, owned: _Partition) -> None:

@@ -130,8 +130,8 @@ class FinishedRetries:
     async def _find_other_groups(self, retry_topic: str) -> list[str]:
         """Return the other groups that may have records in this retry topic.
 
-        Earlier versions named a retry topic `a.b.c.retry-1` both for topic `a` with group `b.c`, and for topic `a.b`
-        with group `c`.
+        A retry topic with an ambiguous name, such as `a.b.c.retry-1`, can have retries of topic `a` with group `b.c`,
+        and of topic `a.b` with group `c`.
         """
         stem = retry_topic.rpartition(".retry-")[0]
         topic_prefixes = [f"{name}." for name in self._engine.topics.all()]

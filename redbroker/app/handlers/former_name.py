@@ -181,7 +181,8 @@ class FormerName:
         if any(partition.topic == self._succession.topic for partition in commits):
             raise KafkaError(
                 ErrorCode.UNSUPPORTED_VERSION,
-                f"formerly={old!r} needs Redis, or workers of this version. Fix: update the workers first.",
+                f"formerly={old!r} does not work on Apache Kafka. Fix: stop the old group, copy its offsets with the"
+                " tools of Kafka, and remove the option.",
             )
         return NOT_RESERVED
 

@@ -59,7 +59,6 @@ class KeyReporter:
         self._executor = executor
         self._give_up = give_up
         self._requests = KeyRequests(executor, outages, _find_cause)
-        self._takes_requests = False  # a worker of 0.11 passes none on
         self._stored_answers: dict[str, Answer] = {}
         self._is_due = asyncio.Event()
         self._lasting_keys: list[ReportedKey] = []  # of the last report
@@ -95,7 +94,6 @@ class KeyReporter:
         request = ReportRequest(self._group, options={"member": member_id})
         asked_ms = self._executor.now_ms()
         rows = await load_report(self._engine, catalog.GROUP_KEY_REQUESTS, load_requests, request)
-        self._takes_requests = rows is not None
         if await self._requests.begin_new(rows or [], asked_ms, has_dlq=self._dlq is not None):
             await asyncio.sleep(GAP_S)  # quick attempts show in this report already
 
@@ -116,7 +114,7 @@ class KeyReporter:
         self._requests.update_answers()
         keys = _choose_keys(self._executor)
         await self._store_former_keys(member_id, keys)
-        key_report = KeyReport(self._executor.waiting_key_count, self._dlq, keys, self._takes_requests)
+        key_report = KeyReport(self._executor.waiting_key_count, self._dlq, keys)
         reports = {member_id + NAME_SUFFIX: encode_key_report(key_report)}
         answers = dict(self._requests.answers)
         if self._requests.is_busy or answers != self._stored_answers:

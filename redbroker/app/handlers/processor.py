@@ -137,7 +137,7 @@ class RecordProcessor:
                 self._buffer.finished.set()  # wakes the task that commits
 
     def is_of_another_group(self, history: History) -> bool:
-        """Return whether a retry's headers name another group. In earlier versions, groups could share a retry topic.
+        """Return whether a retry's headers name another group. Groups share a retry topic if its name is ambiguous.
 
         A record whose headers name no group counts as one of this group.
         """

@@ -21,7 +21,7 @@ async def load_names(
     build: Callable[[Engine, ReportRequest], Awaitable[list[str]]],
     request: ReportRequest,
 ) -> list[str]:
-    """Return a report that is a list of names. It is empty if the brokers refuse or lack it."""
+    """Return a report that is a list of names. It is empty if a worker refuses it, and on Apache Kafka."""
     return await load_report(engine, report, build, request) or []
 
 
@@ -31,7 +31,7 @@ async def load_report[Result](
     build: Callable[[Engine, ReportRequest], Awaitable[Result]],
     request: ReportRequest,
 ) -> Result | None:
-    """Build a report on Redis, or ask a worker for it. It is None if the brokers refuse or lack it.
+    """Build a report on Redis, or ask a worker for it. It is None if a worker refuses it, and on Apache Kafka.
 
     Raises retriable errors. The caller names `build`, because the index of all reports takes long to import.
     """

@@ -101,7 +101,7 @@ class ResetLimits:
         if commit := self._consumer.commits.start_commits.get(partition):
             if limit := _parse_limit(commit.metadata):
                 held_ends.append(limit.held_end)
-            done_end = find_done_end(commit.offset, commit.metadata)  # all that version 0.11 stores
+            done_end = find_done_end(commit.offset, commit.metadata)  # a commit can have a note, and no limit
             if done_end > commit.offset:
                 held_ends.append(done_end)
         return log_start_offset <= max(held_ends)

@@ -89,8 +89,8 @@ LAST_COMMIT_MS = 5_000
 
 def _writes_notes(subscription: Subscription) -> bool:
     """Return whether the commits of a subscription have notes of the records that are done behind one that waits."""
-    # Version 0.10 knows no notes, and would store their results again. No program for it has so many attempts.
-    return not subscription.options["exactly_once"] or subscription.options["retry"].attempts > USUAL_ATTEMPTS_MAX
+    # With `exactly_once`, all results of a batch belong to its last record. A note could name only some of its records.
+    return not (subscription.options["exactly_once"] and subscription.batch)
 
 
 class SubscriptionRunner(Runner, RebalanceListener):
@@ -147,8 +147,6 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self._skipped_events,
             self._connection._bookkeeping,
             writes=_writes_notes(subscription),
-            # Version 0.11 reads no journal, and would store the results of its records again.
-            writes_journals=not subscription.options["exactly_once"],
         )
         self.buffer = self._make_buffer(sender, producer.config.buffer_bytes)
         """The results that wait for a transaction, with `exactly_once`."""

@@ -35,7 +35,7 @@ async def find_forgotten_queues(host: Host, queues: Sequence[QueueReader]) -> As
             try:
                 is_forgotten = await _is_forgotten(make_cluster(host.connection), queue, host.instance.service_name)
             except KafkaError as error:
-                # Apache Kafka and older workers do not store who runs a queue.
+                # Apache Kafka does not store who runs a queue.
                 is_forgotten = True if error.code is ErrorCode.UNSUPPORTED_VERSION else None
             if is_forgotten is not None:
                 open_queues.remove(queue)

@@ -313,7 +313,7 @@ class Sender:
         return await producer.sessions.check(topic, value, key, headers, partition, timestamp, start)
 
     def check_can_delay(self, record: ProducerRecord) -> None:
-        """Raise `DeliveryError` if the app is connected to brokers without delayed events.
+        """Raise `DeliveryError` if the app is connected to Apache Kafka, which has no delayed events.
 
         Call it for an event that a transaction or the outbox stores later, when its sender would not get the error.
         """

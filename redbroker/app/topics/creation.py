@@ -64,7 +64,7 @@ class AppTopics:
                 with contextlib.suppress(KafkaError):
                     await self._engine.topics.ensure(name, declared.new_partitions, declared.configs)
             # Only a missing permission to create is worth waiting for. Matching the message is safe, because this
-            # process has built it (`Permission.format_missing`), not a worker of another version.
+            # process has built it (`Permission.format_missing`) itself.
             if "permission Create" not in error.message:
                 raise
             message = f"A topic does not exist. If it is that of another team, they must create it. {error.message}"

@@ -7,7 +7,7 @@ wait. And with `log.cleanup.policy=compact`, only the last job of each key would
                                                  `finished_retries.py` and `features/streams/run/tasks/purge.py`
     dead letters                                 30 days, or as long as the cluster keeps records if that is longer
 
-A topic of an earlier version lacks some of these configs. They are set when the app starts. A config that a user has
+An existing topic may lack some of these configs. They are set when the app starts. A config that a user has
 set on the topic stays.
 """
 

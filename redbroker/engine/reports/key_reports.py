@@ -1,7 +1,8 @@
 """The waiting keys that the members of a group report to operators.
 
 Such a report is stored, refreshed and expires like one of `outage_reports.py`, under the member id with `NAME_SUFFIX`.
-It is JSON: [key_count, dlq, [the fields of a ReportedKey, …], takes_requests].
+It is JSON: [key_count, dlq, [the fields of a ReportedKey, …], true]. The last item says that the member follows
+requests (`key_requests.py`). Without it, a command of 0.12.0 would refuse to make one.
 
 Keys also wait while their partition moves to another member. So a member keeps the last lasting keys of each partition
 under its id with `FORMER_SUFFIX`. The commits of the group show whether these still wait.
@@ -43,7 +44,7 @@ class ReportedKey(NamedTuple):
     cause_count: int
     """How many keys of the member wait with this cause."""
     due_ms: int | None = None
-    """When its next attempt comes. None in an outage, where only a few keys are tried, and in reports of 0.11."""
+    """When its next attempt comes. None in an outage, where only a few keys are tried."""
 
     @property
     def position(self) -> tuple[str, int, int]:
@@ -59,8 +60,6 @@ class KeyReport(NamedTuple):
     key_count: int
     dlq: str | None
     oldest: list[ReportedKey]
-    takes_requests: bool = False
-    """Whether the member follows those of `key_requests.py`. Reports of 0.11 lack this field."""
 
 
 def format_key(key: bytes | None) -> str | None:
@@ -80,7 +79,7 @@ def encode_key_report(report: KeyReport) -> bytes:
         if nbytes > ROWS_BYTES_MAX:
             break
         rows.append(row)
-    return orjson.dumps([report.key_count, report.dlq, rows, report.takes_requests]) if rows else b""
+    return orjson.dumps([report.key_count, report.dlq, rows, True]) if rows else b""
 
 
 def decode_key_report(report: bytes) -> KeyReport | None:
@@ -90,17 +89,17 @@ def decode_key_report(report: bytes) -> KeyReport | None:
     except orjson.JSONDecodeError:
         return None
     match fields:  # a later version may add items
-        case [int(key_count), str() | None as dlq, list(rows), *more] if len(rows) <= key_count < 2**31:
+        case [int(key_count), str() | None as dlq, list(rows), *_] if len(rows) <= key_count < 2**31:
             keys = list(filter(None, map(_decode_key, rows[:KEYS_MAX])))
-            return KeyReport(key_count, dlq, keys, takes_requests=more[:1] == [True]) if keys else None
+            return KeyReport(key_count, dlq, keys) if keys else None
     return None
 
 
 def _decode_key(row: object) -> ReportedKey | None:
     match row:
-        case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), *_]:
+        case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), _, *_]:
             if 0 <= since_ms <= TIME_MS_MAX:
-                key = ReportedKey._make([*row, None][: len(ReportedKey._fields)])  # 0.11 has no `due_ms`
+                key = ReportedKey._make(row[: len(ReportedKey._fields)])
                 has_due_time = isinstance(key.due_ms, int) and 0 <= key.due_ms <= TIME_MS_MAX
                 return key if has_due_time else key._replace(due_ms=None)
     return None

@@ -32,7 +32,7 @@ class ReportedOutage(NamedTuple):
     since_ms: int
     reason: str
     holds_partition: bool = False
-    """Whether all events wait, to keep the order of their partition. Reports of 0.11 end before this field."""
+    """Whether all events wait, to keep the order of their partition."""
     is_one_key: bool = False
     others_succeed: bool = False
     """Whether most calls of the function succeed, so that the work which waits may be at fault itself."""
@@ -66,9 +66,9 @@ def decode_report(report: bytes) -> list[ReportedOutage]:
     outages = []
     for row in rows[:OUTAGES_MAX]:
         match row:  # a later version may add items
-            case [str(function), int(since_ms), str(reason), *more] if 0 <= since_ms <= TIME_MS_MAX:
-                flags = [flag is True for flag in more[:3]]
-                outages.append(ReportedOutage(shorten(function), since_ms, shorten(reason), *flags))
+            case [str(function), int(since_ms), str(reason), bool(), bool(), bool(), *_]:
+                if 0 <= since_ms <= TIME_MS_MAX:
+                    outages.append(ReportedOutage(shorten(function), since_ms, shorten(reason), *row[3:6]))
     return outages
 
 

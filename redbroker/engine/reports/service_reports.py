@@ -105,9 +105,8 @@ class ServiceReport(NamedTuple):
 
     process   `host:pid` as in the labels of members; empty for a Kafka client
     rates     records per second
-    run       None if it only sends, or if the process or its worker has version 0.10
-    troubles  a worker of 0.11 leaves them out when it stores the report, and so it does with `failures` and `version`
-    version   of its manifest (`declarations.py`), or `PENDING`. None if it is no app, or one of 0.11
+    run       None if it only sends
+    version   of its manifest (`declarations.py`), or `PENDING`. None if it is no app
     """
 
     service: str

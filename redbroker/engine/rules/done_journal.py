@@ -25,7 +25,6 @@ from redbroker.engine.rules.ranges import (
 )
 
 POINTER_PREFIX = PREFIX + "journal:"
-"""Version 0.11 takes this for a note that was made for another offset, and ignores it."""
 NAME = re.compile(r"[0-9a-f]{16}")
 POINTER = re.compile(rf"({NAME.pattern})" + r":([0-9]{1,19})" * 5)
 ENTRIES_MAX = 10_000

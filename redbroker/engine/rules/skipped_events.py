@@ -200,12 +200,9 @@ class Ledger:
         if self.is_empty:
             return ""
         events = [[skipped.to_row() for skipped in self.ranges], self.overflow, self.cursors]
-        if not self.drops and self.reset_limit is None:
-            return PREFIX + _to_json(events)
-        # Without a terminator, confluent-kafka reads past the end. With one, version 0.10 would not find the events.
-        terminator = "" if any(events) else "\0"
         limits = [] if self.reset_limit is None else [self.reset_limit]
-        return PREFIX + _to_json([*events, self.drops, *limits]) + terminator
+        further = [self.drops, *limits] if self.drops or limits else []
+        return PREFIX + _to_json([*events, *further]) + "\0"  # without a terminator, confluent-kafka reads past the end
 
     def count_drops(self, reason: DropReason, count: int, now_ms: int) -> None:
         """Count records that are dropped now."""

@@ -80,7 +80,15 @@ async def test_a_member_that_has_left_or_is_silent_shows_no_outage(members: list
 
 
 @pytest.mark.parametrize(
-    "report", [b"{", b"7", b'[["f"]]', b'[["f","1","r"]]', b'[["f",-1,"r"]]', b'[["f",9000000000000000000,"r"]]']
+    "report",
+    [
+        b"{",
+        b"7",
+        b'[["f",1,"r"]]',
+        b'[["f","1","r",false,false,false]]',
+        b'[["f",-1,"r",false,false,false]]',
+        b'[["f",9000000000000000000,"r",false,false,false]]',
+    ],
 )
 def test_a_malformed_report_is_ignored(report: bytes) -> None:
     assert decode_report(report) == []

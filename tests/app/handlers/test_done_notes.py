@@ -18,7 +18,6 @@ from redbroker.engine.groups.done_journals import DoneJournals
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.rules.done_journal import parse_pointer
-from redbroker.engine.rules.done_records import parse_done
 from redbroker.engine.rules.skipped_events import parse_ledger
 from tests.support.reading import FIRST, committed, reader, values
 from tests.support.repetitions import in_long, seeds
@@ -116,43 +115,29 @@ def select_bad(keys: list[str]) -> set[str]:
     return {key for key in keys if key.startswith("bad")}
 
 
+@pytest.mark.parametrize("options", [{}, {"exactly_once": True, "to": "receipts"}])
 async def test_thousands_of_scattered_records_hold_up_no_other_key(
-    valkey: Server, connection: Connection, caplog: pytest.LogCaptureFixture
+    valkey: Server, connection: Connection, caplog: pytest.LogCaptureFixture, options: dict[str, Any]
 ) -> None:
     keys = draw_keys(25_000)
     bad_keys = select_bad(keys)
-    history = History(valkey.url, bad_keys)
+    history = History(valkey.url, bad_keys, **options)
     async with history.app.sending():
         await history.send(keys)
     async with history.app:
         await until(lambda: len(history.done) == len(keys) - len(bad_keys), 120)
     commit = await load_commit(connection)
     assert parse_pointer(commit.offset, commit.metadata).open_count == len(bad_keys - set(keys[history.done[-1] :]))
-    fixed = History(valkey.url)
+    fixed = History(valkey.url, **options)
     async with fixed.app:
         await until(lambda: len(history.done + fixed.done) >= len(keys), 120)
     assert sorted(history.done + fixed.done) == list(range(len(keys)))
     assert "so do all new records" not in caplog.text
     assert await count_journal_fields(connection) == 0
-
-
-async def test_exactly_once_stores_only_the_results_that_version_0_11_knows_as_done(
-    valkey: Server, connection: Connection, caplog: pytest.LogCaptureFixture
-) -> None:
-    keys = draw_keys(25_000)
-    history = History(valkey.url, select_bad(keys), exactly_once=True, to="receipts")
-    async with history.app.sending():
-        await history.send(keys)
-    async with history.app, reader(connection, "receipts") as receipts:
-        await until(lambda: "a commit cannot note what is done" in caplog.text, 60)
-        await asyncio.sleep(2)
-        commit = await load_commit(connection)
-        done = parse_done(commit.offset, commit.metadata)
-        noted = [number for number, key in enumerate(keys) if done.contains(number, key.encode())]
-        assert len(noted) > 8_000
-        assert sorted(map(int, await values(receipts, len(noted)))) == noted
-        assert await receipts.getmany() == []
-        assert await count_journal_fields(connection) == 0
+    if "to" in options:
+        async with reader(connection, "receipts") as receipts:
+            assert sorted(map(int, await values(receipts, len(keys)))) == list(range(len(keys)))
+            assert await receipts.getmany() == []
 
 
 async def test_a_handler_that_gets_exactly_once_follows_its_earlier_journal(
@@ -234,7 +219,6 @@ async def test_a_lost_journal_is_written_again_or_else_records_repeat(
     is_lost_while_running: bool,
 ) -> None:
     monkeypatch.setattr(done_notes, "SMALL_RECORDS_MAX", 0)
-    monkeypatch.setattr(done_notes, "POINTER_CHARACTERS", 10_000)  # so the last commit has only the pointer, too
     key = GroupKeys(connection.settings.key_prefix, "history").done
     history = History(valkey.url, {"ann"})
     async with history.app:
@@ -251,22 +235,6 @@ async def test_a_lost_journal_is_written_again_or_else_records_repeat(
         await asyncio.sleep(5)
     assert fixed.done == ([0] if is_lost_while_running else [0, 1, 2])
     assert ("may handle records again" in caplog.text) != is_lost_while_running
-
-
-@pytest.mark.parametrize("idle_s", [0, 3])
-async def test_the_last_commit_has_the_note_that_version_0_11_reads(
-    valkey: Server, connection: Connection, idle_s: int
-) -> None:
-    keys = ["ann", "bob"] * 1_500
-    history = History(valkey.url, {"ann"})
-    async with history.app:
-        await history.send(keys)
-        await until(lambda: len(history.done) == 1_500, 60)
-        await asyncio.sleep(idle_s)
-    commit = await load_commit(connection)
-    assert parse_pointer(commit.offset, commit.metadata).open_count == 1_500
-    done = parse_done(commit.offset, commit.metadata)
-    assert [number for number, key in enumerate(keys) if done.contains(number, key.encode())] == history.done
 
 
 @pytest.mark.parametrize("hangs_s", [0.3, 5])

@@ -61,7 +61,7 @@ async def test_an_app_that_stops_leaves_only_retries_that_are_not_done(valkey: S
 
 @pytest.mark.virtual_time
 async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Earlier versions used the same retry topic for the group `eu.billing` of `orders`."""
+    """The ambiguous name of this retry topic also stands for the group `eu.billing` of `orders`."""
     monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)
     app, seen = service(valkey.url, "orders.eu")
     async with app, asyncio.timeout(20):

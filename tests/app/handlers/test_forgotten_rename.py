@@ -125,7 +125,7 @@ async def test_the_start_waits_for_each_lookup(
 
 
 @pytest.mark.virtual_time
-async def test_a_member_of_an_earlier_version_is_known_while_it_runs(
+async def test_a_group_without_stored_handlers_is_known_by_its_members(
     valkey: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumer_group, "remember_handler", lambda group, _: group)

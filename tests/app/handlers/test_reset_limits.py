@@ -215,7 +215,7 @@ async def test_a_group_that_was_stopped_beyond_its_retention_skips_although_a_re
 async def test_a_note_of_done_records_shows_that_a_record_has_waited(
     connection: Connection, log_start: int, expected: list[str]
 ) -> None:
-    """Version 0.11 stores only that."""
+    """The commit has no `ResetLimit`."""
     topic = await orders(connection)
     for number in range(4):
         await append(connection, topic, b"%d" % number)

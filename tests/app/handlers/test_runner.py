@@ -300,7 +300,7 @@ async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: S
 
 
 async def test_a_record_of_another_group_in_a_retry_topic_is_ignored(valkey: Server) -> None:
-    """Earlier versions used one retry topic for `orders` with `eu.billing` and for `orders.eu` with `billing`."""
+    """An ambiguous name stands for `orders` with `eu.billing`, and for `orders.eu` with `billing`."""
     app = RedBroker(valkey.url)
     seen = []
     record = ConsumerRecord("orders", 0, 0, 0, None, b"")

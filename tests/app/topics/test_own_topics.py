@@ -70,7 +70,7 @@ async def test_dead_letters_stay_at_least_as_long_as_other_records(
 
 
 @pytest.mark.virtual_time
-async def test_topics_of_an_earlier_version_are_completed_but_what_was_set_on_them_stays(
+async def test_topics_that_lack_configs_are_completed_but_what_was_set_on_them_stays(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)

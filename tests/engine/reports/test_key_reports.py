@@ -35,7 +35,7 @@ def test_any_keys_fit_into_a_request(key: bytes | None) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", [b"{", b"7", b"[1,null,[]]", b"[1,null,[7]]", b'[1,null,[["t",0,0,"k",-1,0,"",1,false,"",1]]]']
+    "text", [b"{", b"7", b"[1,null,[]]", b"[1,null,[7]]", b'[1,null,[["t",0,0,"k",-1,0,"",1,false,"",1,null]]]']
 )
 def test_a_malformed_report_is_ignored(text: bytes) -> None:
     assert decode_key_report(text) is None

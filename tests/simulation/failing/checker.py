@@ -53,8 +53,6 @@ class FailingChecker:
         self._calls: defaultdict[int, list[ItemCall]] = defaultdict(list)
         for call in history.calls:
             self._calls[call.number].append(call)
-        # Older processes would double the results behind a waiting record, so these wait for its commit.
-        self._holds_results = program.has("exactly_once") and not program.has("attempts=None")
         self._has_one_key = program.keys == "none" and program.keeps_order and not program.has("parallel_by_key")
 
     def check(self) -> Verdict:
@@ -110,8 +108,6 @@ class FailingChecker:
         outputs_s = self._history.results_s[number] + dead_letters_s
         if self._program.has("exactly_once") and len(outputs_s) > 1:
             self._report("repeated", number, f"has outputs at {outputs_s}")
-        if self._holds_results and self._history.faults:
-            return
         if any(self._is_near_cut(call.began_s) for call in self._calls[number]):
             return
         if len(self._list_successes(number)) + len(dead_letters_s) > 1 or len(outputs_s) > 1:
@@ -127,7 +123,7 @@ class FailingChecker:
         if wait_s > START_S:
             self._report("held-up", number, f"has waited for {wait_s:.1f} s")
         results_s = self._history.results_s[number]
-        if results_s and not self._holds_results and self._measure_calm(calls[0].began_s, results_s[0]) > START_S:
+        if results_s and self._measure_calm(calls[0].began_s, results_s[0]) > START_S:
             self._report("held-up", number, f"has its result at {results_s[0]:.1f}")
 
     def _check_recovery(self, number: int) -> None:

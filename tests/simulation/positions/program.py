@@ -100,8 +100,7 @@ def draw_position_program(seed: int) -> Program:
     size = SIZES[seed % len(SIZES)]
     if kind == "batch" and size == "scattered" and dice.random() < 0.5:
         size = "refused"
-    has_journals = "attempts=None" in kind and "exactly_once" not in kind
-    if has_journals and size == "scattered" and seed % VAST_INTERVAL == 2:
+    if "attempts=None" in kind and size == "scattered" and seed % VAST_INTERVAL == 2:
         size = "vast"
     program = Program(
         kind=kind,

@@ -30,7 +30,7 @@ FAULTS = {
     ),
 }
 """Each with a seed that finds it."""
-COSTS_OF_0_11 = {"idle": 8_603, "idle after a failure": 9_147, "scrape": 205}
+COSTS_MAX = {"idle": 8_603, "idle after a failure": 9_147, "scrape": 205}
 IDLE_TOLERANCE = 1.02
 """The phases of timers decide whether a periodic task runs once more within the measured time."""
 
@@ -67,11 +67,11 @@ def test_a_planted_fault_is_found(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_idle_processes_and_scrapes_send_no_more_commands_than_those_of_0_11() -> None:
+def test_idle_processes_and_scrapes_send_few_commands() -> None:
     command = [sys.executable, "-m", "tests.simulation.standstill.costs"]
     ended = subprocess.run(command, cwd=ROOT, env={**os.environ, "PYTHONHASHSEED": "0"}, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     costs = json.loads(ended.stdout)
-    assert 0 < costs["scrape"] <= COSTS_OF_0_11["scrape"]
+    assert 0 < costs["scrape"] <= COSTS_MAX["scrape"]
     for name in ("idle", "idle after a failure"):
-        assert 0 < costs[name] <= IDLE_TOLERANCE * COSTS_OF_0_11[name], name
+        assert 0 < costs[name] <= IDLE_TOLERANCE * COSTS_MAX[name], name

@@ -1,4 +1,4 @@
-"""A real process of 0.10.0 takes over a group with a note of done records, and gives it back. Nothing is skipped."""
+"""The last release takes over a group with a note of done records, and gives it back. Nothing is skipped or doubled."""
 
 import asyncio
 import subprocess
@@ -24,9 +24,10 @@ NO_BAD_ORDER = 1_000
 
 @pytest.fixture(scope="module")
 def old_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the package of 0.10.0 and today's tests."""
+    """A folder with the package of the last release, and today's tests."""
+    *_, commit = RELEASES.values()
     folder = tmp_path_factory.mktemp("release")
-    archive = git("archive", find_commit(RELEASES["0.10.0"]), "redbroker").stdout
+    archive = git("archive", find_commit(commit), "redbroker").stdout
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
     (folder / "tests").symlink_to(ROOT / "tests")
     return folder
@@ -86,9 +87,9 @@ async def test_a_rollback_and_the_next_update_skip_nothing(
 ) -> None:
     billing = Billing(valkey.url, guarantee, tmp_path / "handled")
     await billing.run_turn(ROOT, first_bad=10)
-    assert await billing.has_note() or guarantee == "exactly-once"
+    assert await billing.has_note()
     handled_by_old = await billing.run_turn(old_folder, first_bad)
-    assert 11 in handled_by_old  # so it is a version that does not know the note
+    assert 11 not in handled_by_old
     await billing.run_turn(ROOT, NO_BAD_ORDER)
 
     invoices = await billing.read_invoices()

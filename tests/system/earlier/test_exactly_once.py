@@ -1,4 +1,4 @@
-"""A real process of 0.11.0 takes over from a killed one in which many records wait. No result is doubled."""
+"""A process of the last release takes over from a killed one in which many records wait. No result is doubled."""
 
 import asyncio
 import os
@@ -36,8 +36,9 @@ app.run()
 
 @pytest.fixture
 def old_folder(tmp_path: Path) -> Path:
-    """A folder with the package of 0.11.0."""
-    archive = git("archive", find_commit(RELEASES["0.11.0"]), "redbroker").stdout
+    """A folder with the package of the last release."""
+    *_, commit = RELEASES.values()
+    archive = git("archive", find_commit(commit), "redbroker").stdout
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
     return tmp_path
 

@@ -1,4 +1,4 @@
-"""A service that 0.10.0 can run, too. Every tenth order from FIRST_BAD on fails, and waits for an hour.
+"""A service that the last release can run, too. Every tenth order from FIRST_BAD on fails, and waits for an hour.
 
 python -m tests.system.earlier.waiting_service URL FIRST_BAD GUARANTEE
 """
