@@ -159,7 +159,7 @@ class ClientOffsets(Protocol):
 
 
 class ClientDelayedEvents(Protocol):
-    """Events that are appended at their time. Kafka and workers up to 0.11 reject them with UNSUPPORTED_VERSION."""
+    """Events that are appended at their time. Apache Kafka rejects them with UNSUPPORTED_VERSION."""
 
     async def store(
         self,
@@ -176,7 +176,7 @@ class ClientDelayedEvents(Protocol):
 
 
 class ClientDoneJournals(Protocol):
-    """Journals of done records. Kafka and workers up to 0.11 have none."""
+    """Journals of done records. Apache Kafka has none."""
 
     @property
     def is_supported(self) -> bool: ...

@@ -46,7 +46,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         since            first offset of this epoch              bumped       when it began, until replicas have it
         cleaned          first offset that is not compacted      cleaned_written  `written` at this offset
         tombstones       how many the last compaction kept       swapped      its lease holder
-        end_tombstones   in place of `tombstones`, if it has compacted the last batch, see lua/compact_swap.lua
+        end_tombstones   a state can have that count here instead. The next compaction sets it to 0
         dirty_since      when the janitor first saw a batch that is not compacted, see lua/dirty_bytes.lua
         horizons         "<offset>:<ms> …": tombstones before this offset were compacted at this time
         resent           "<first>-<last> …": offsets of dead letters that were resent or dismissed
@@ -153,8 +153,6 @@ Cluster: rb:{meta}:…
     deadlines      zset     names of hashes with a field `ends` instead of an expiry, see health/expiry.py
     losses         zset     "<topic> <partition> <offset> <records, or `forgotten`>": a log was truncated to this
                             offset. "emptied": all topics were lost. Scored by the time, see health/losses.py
-    lost           string   exists for some seconds while processes with tiered topics find Redis empty; `lost_until` in
-                            `versions` says the same
     versions       hash     `topics` and `workers`: the time of the last change, always growing;
                             `listed`: equals `topics` while topics exist, see lua/lib/topics_lost.lua
                             `workers_history`: the last changes of workers, see lua/lib/worker_history.lua
@@ -218,7 +216,7 @@ ends at the first `}`, and the name at the last `}:`.
 
 Only the group `0` and partition 0 of the topic `g` have the same hash tag, `{g:0}`. So no key of a group may end like a
 key of a partition. This is why `state` is called `group` for such names. The same is true for transactional ids and the
-topic `x`. tests/engine/test_keys.py checks it. Earlier versions used `state` for all groups; load_group.lua renames it.
+topic `x`. tests/engine/test_keys.py checks it. If such a group is stored under `state`, load_group.lua renames it.
 """
 
 from functools import lru_cache
@@ -381,7 +379,7 @@ class GroupKeys:
 
     @property
     def earlier_state(self) -> tuple[bytes, ...]:
-        """The key under which earlier versions stored the group's state, if it differs from the present key.
+        """The key with the suffix `state`, under which the group may still be stored, if it has another one now.
 
         It differs only if the group's name is a number. The result is a tuple with this one key, or an empty tuple, so
         that the caller can unpack it into the keys of a script.
@@ -423,7 +421,6 @@ class MetaKeys:
         "groups",
         "journal",
         "losses",
-        "lost",
         "maintainer",
         "mirrors",
         "missing",
@@ -479,7 +476,6 @@ class MetaKeys:
         self.waste = f"{stem}waste".encode()
         self.reads = f"{stem}reads".encode()
         self.losses = f"{stem}losses".encode()
-        self.lost = f"{stem}lost".encode()
         self.needs = f"{stem}needs".encode()
         self.maintainer = f"{stem}maintainer".encode()
         self.mirrors = f"{stem}mirrors".encode()

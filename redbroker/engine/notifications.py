@@ -9,8 +9,8 @@ needs no lock and misses nothing:
 
     Log.read -> written 900          Notifications.wait({channel: 900}, missing 100)  ->  True at "… 1000"
 
-After the notification of a small batch, the message `batch <position and bytes> <counter>` can follow. It ends no wait,
-and earlier versions ignore it (see `log/fetches.py`).
+After the notification of a small batch, the message `batch <position and bytes> <counter>` can follow. It ends no wait
+(see `log/fetches.py`).
 
 If a partition has replicas, `gate` holds its notifications back. `advance` wakes the readers when the high watermark
 has reached the new end (see `watermark.py`).
@@ -316,10 +316,10 @@ class Notifications:
         """Return whether a notification was published in the Redis database that this process uses.
 
         All databases of a server share its channels. So scripts put zeros before the counter: one for database 0, two
-        for database 1, and so on (lib/announce.lua). Older versions write none, and their notifications are accepted.
+        for database 1, and so on (lib/announce.lua).
         """
         leading_zero_count = len(counter) - len(b"%d" % int(counter))
-        return not leading_zero_count or leading_zero_count == self.database + 1
+        return leading_zero_count == self.database + 1
 
     def _ensure_channel(self, name: bytes) -> Channel:
         """Return the state of a channel. At its first use, create the state and subscribe to the channel."""

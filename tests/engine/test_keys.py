@@ -83,7 +83,7 @@ def test_all_keys_of_one_owner_are_in_one_slot(examples: int) -> None:
 
 
 async def test_a_group_named_by_a_number_keeps_its_members_when_its_key_changes(valkey: Server) -> None:
-    """In earlier versions, it was `{g:7}:state`, which is also the state of partition 7 of the topic `g`."""
+    """It can be stored as `{g:7}:state`, which is also the state of partition 7 of the topic `g`."""
     settings = Settings(storage_url=valkey.url, group_initial_rebalance_delay_ms=0)
     async with Engine.open(settings) as engine:
         member = Member(engine.groups, "7", "a")

@@ -24,7 +24,7 @@ def test_a_folder_as_other_files_hand_it_over(monkeypatch: pytest.MonkeyPatch, t
     monkeypatch.setenv("HOME", "/home/user")
     for text in ("$HOME/a b", " /home/user/a b", "'/home/user/a b'", "~/a b"):
         assert embedded_directory(f"embedded:{text}") == Path("/home/user/a b")
-    (tmp_path / "$HOME").mkdir()  # an earlier version has created it
+    (tmp_path / "$HOME").mkdir()
     assert embedded_directory("embedded:$HOME") == tmp_path / "$HOME"
 
 

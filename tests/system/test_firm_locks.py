@@ -20,8 +20,6 @@ from redbroker.engine.keys import GroupKeys
 from tests.support.closing_proxy import ClosingProxy
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.worker_process import WorkerProcess
-from tests.system.earlier.releases import RELEASES
-from tests.system.faults.versions import git
 
 pytestmark = pytest.mark.slow
 
@@ -120,17 +118,6 @@ def test_after_a_kill_the_other_jobs_move_when_their_locks_end(service: Service)
     assert service.read_times("plain")[1] - killed_s < 5
     for name in FIRM_JOBS:
         assert 39 < service.read_times(name)[1] - killed_s < 66, name
-
-
-@pytest.mark.long
-def test_a_process_of_0_10_ends_no_firm_lock(service: Service, tmp_path: Path) -> None:
-    archive = git("archive", RELEASES["0.10.0"], "redbroker")
-    subprocess.run(["tar", "-x", "-C", str(tmp_path)], input=archive.stdout, check=True)
-    owner = service.start_with_jobs()
-    service.start(PYTHONPATH=str(tmp_path))
-    service.proxies[owner].stop()
-    time.sleep(10)
-    assert service.list_repeated() in ([], ["plain"])
 
 
 def test_a_process_that_ends_by_itself_frees_all(service: Service) -> None:

@@ -56,7 +56,7 @@ async def test_subscriptions_move_to_the_new_master(address: MovingAddress) -> N
             storage.masters.refresh_soon()
 
             async def receives() -> bool:
-                address.master.command("SPUBLISH", TAIL.decode(), "1 7")
+                address.master.command("SPUBLISH", TAIL.decode(), "1 07")
                 return notifications.get_counter(TAIL) == 7
 
             await until(receives)

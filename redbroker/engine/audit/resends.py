@@ -22,7 +22,7 @@ def format_resend_details(
     `targets` are the topics that they were sent to, and `corrected_count` is how many were sent with another value.
     """
     details = {"letters": str(count)}
-    if targets:  # a command of 0.9 does not name them to the worker
+    if targets:  # a worker leaves out those to which the user may not write
         details["to"] = ", ".join(targets)
     details["positions"] = format_positions(positions, count=count)
     if corrected_count:

@@ -245,7 +245,7 @@ class Lags:
 
 
 def _list_retry_topics(topics: Collection[str], group: str, existing: Container[str]) -> list[str]:
-    """Return the retry topics of a group for these topics, without the ambiguous names of earlier versions."""
+    """Return the retry topics of a group for these topics, without those whose names are ambiguous."""
     names = []
     for topic in topics:
         for first_name in (choose_retry_topic(topic, group, 0), format_group_retry_topic(topic, group, 0)):

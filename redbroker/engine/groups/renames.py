@@ -5,8 +5,7 @@ old name gets a member or moves from the copied offsets, or when the group with 
 stays stored while its new group exists, because its offsets say which records that group has never read.
 
 The option `formerly=` renames a group in one topic, and stores a *link* in the same hash. A link holds while all
-offsets of the old name in that topic are marked as `FOLLOWS`, so that name may have members. To 0.9, which reads each
-field of the hash, a link looks like a rename that has ended.
+offsets of the old name in that topic are marked as `FOLLOWS`, so that name may have members.
 """
 
 import asyncio
@@ -132,8 +131,7 @@ class Renames:
     async def store_link(self, old: str, new: str, topic: str, *, since_ms: int) -> None:
         """Store that `new` continues for `old` in one topic."""
         await self._require_room()
-        ended_rename = {"to": new, "offsets": [], "epoch": 0, "ended": True}
-        value = orjson.dumps({**ended_rename, "from": old, "topic": topic, "since_ms": since_ms})
+        value = orjson.dumps({"from": old, "to": new, "topic": topic, "since_ms": since_ms})
         await self._storage.call(self._key, "HSET", self._key, _format_link_field(old, topic), value)
         await self._delete_link(new, topic)  # a group can get an earlier name back
 

@@ -1,6 +1,6 @@
 """Finds the partitions of retry topics that never had a record, without a command for each of them.
 
-Most partitions of a cluster of services are such, and each has a hash slot of its own. No writer of any version can
+Most partitions of a cluster of services are such, and each has a hash slot of its own. No writer can
 append without creating the key of the log. So a partition is unwritten if a whole SCAN of its master shows the keys of
 a new partition, and no other. Whatever this does not prove is left to the caller, who then reads the partition.
 """

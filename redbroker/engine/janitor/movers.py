@@ -180,7 +180,8 @@ class Movers:
     async def _ask_coordinator(self, partition: Partition, schedule: Schedule) -> str:
         """Return "commit", "abort" or "undecided" for a transaction whose outcome the partition has lost.
 
-        That takes a marker of a version up to 0.11, and a trim or compaction before any mover has seen it.
+        That takes a marker that was stored without `note_outcome` (lib/staged_events.lua), and a trim or compaction
+        before any mover has seen it.
         """
         name = schedule.transactional_id.decode()
         _, number = schedule.transaction.split()

@@ -1,7 +1,7 @@
 """Stores which dead letters were resent, and which were dismissed. Both kinds are closed, and the others are open.
 
 The states are two fields in the state of a partition, so they are deleted with it. The field `resent` has all closed
-dead letters, also the dismissed ones. So a process of 0.8, which knows only that field, leaves them out, too.
+dead letters, also the dismissed ones.
 """
 
 from collections import defaultdict

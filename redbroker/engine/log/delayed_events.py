@@ -99,7 +99,7 @@ class DelayedEvents:
         self._lost_writes = lost_writes
         self._write_in_transaction = write_in_transaction
         self._marking = asyncio.Lock()
-        self.marked_topic_ids: set[UUID] = set()
+        self._marked_topic_ids: set[UUID] = set()
         """The topics to which this process has sent events. It knows that the replicas have their marks."""
 
     async def store(
@@ -168,11 +168,11 @@ class DelayedEvents:
         async with self._marking:
             if not self._is_marked(topic):
                 await self._topics.mark_delayed_events(topic)
-                self.marked_topic_ids.add(topic.id)
+                self._marked_topic_ids.add(topic.id)
 
     def _is_marked(self, topic: Topic) -> bool:
         current = self._topics.by_id(topic.id)
-        return current is not None and current.has_delayed_events and topic.id in self.marked_topic_ids
+        return current is not None and current.has_delayed_events and topic.id in self._marked_topic_ids
 
     async def _write(
         self,

@@ -17,9 +17,6 @@
 --
 -- If `ends_wait` is 1, the wait for `segment.ms` begins again: see dirty_bytes.lua.
 --
--- If the last stable batch is compacted too, the tombstones are counted in `end_tombstones`. Workers up to 0.9 must not
--- see them: they write no filler for that batch, so their compaction would fail in every round.
---
 -- KEYS     log state times aborted janitor compacted compacted_times
 -- ARGV     topic_id holder lease_ms:int rid after indexed:int entries_max:int bytes_max:int
 -- ARGV     cleaned cleaned_written base:int time_at lost_time:int tombstones horizons ends_wait:int
@@ -54,10 +51,7 @@ if redis.call('EXISTS', compacted_times) == 1 then redis.call('RENAME', compacte
 local trimmed = math.max(base, tonumber(redis.call('HGET', state, 'trimmed')))
 if lost_time == 1 and redis.call('HGET', state, 'time_at') == time_at then redis.call('HSET', state, 'time_at', -1) end
 if ends_wait == 1 then redis.call('HDEL', state, 'dirty_since') end
-local stable, log_end = unpack(redis.call('HMGET', state, 'stable', 'next'))
-local reaches_end = tonumber(cleaned) >= tonumber(stable or log_end)
-redis.call('HSET', state, 'tombstones', reaches_end and 0 or tombstones,
-  'end_tombstones', reaches_end and tombstones or 0)
+redis.call('HSET', state, 'tombstones', tombstones, 'end_tombstones', 0) -- dirty_bytes.lua adds them up
 redis.call('HSET', state, 'trimmed', string.format('%.0f', trimmed), 'cleaned', cleaned,
   'cleaned_written', cleaned_written, 'swapped', holder,
   'horizons', string.format('%s%s:%.0f', horizons, cleaned, clock()))

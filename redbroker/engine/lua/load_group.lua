@@ -5,7 +5,7 @@
 -- If `head` exists without a value, Redis has evicted the value. Then the group begins again: its members join again,
 -- and its offsets stay.
 --
--- An earlier version may have stored the value as a string under `earlier_state`. A hash there is that of a partition.
+-- The value may still be stored as a string under `earlier_state`. A hash there is that of a partition.
 --
 -- KEYS     state head offsets pending_offsets
 -- OPTIONAL earlier_state

@@ -8,11 +8,11 @@
 -- also then.
 --
 -- If processes that know of tiered topics find Redis empty, they set the field `lost_until`. Until that time, new
--- processes must not begin there. Earlier versions use the key `lost` for this, which Redis can evict.
+-- processes must not begin there.
 --
 -- `level` is the highest level of data that the caller can open, see metadata/level.py.
 --
--- KEYS     topics configs group_configs deleted versions lost needs journal
+-- KEYS     topics configs group_configs deleted versions needs journal
 -- ARGV     known_position check_lost:int level:int
 -- REST     name
 -- RETURNS  position complete topics deleted configs group_configs
@@ -22,8 +22,7 @@
 local refusal = check_data_level(needs, level)
 if refusal then return refusal end
 local version = redis.call('HGET', versions, 'topics') or '0'
-if version == '0' and known_position == ''
-  and (redis.call('EXISTS', lost) == 1 or tonumber(redis.call('HGET', versions, 'lost_until') or 0) > clock()) then
+if version == '0' and known_position == '' and tonumber(redis.call('HGET', versions, 'lost_until') or 0) > clock() then
   return reject('KAFKA_STORAGE_ERROR', 'Redis has lost its data, or has a wrong folder: then correct that, and all '
     .. 'processes continue. The bucket has the older records; fix: redbroker tier '
     .. 'recover. To begin without them, restart all workers and apps')

@@ -19,7 +19,7 @@
 
 local PRODUCERS_MAX = 1000 -- with more producers, some may have to wait until none of their batches can be under way
 
--- pcall: RedBroker 0.1.0 stored a string under this key for the group `0`.
+-- pcall: this key can be a string, the state of a group whose name is a number (see load_group.lua).
 local id, created, old_epoch = unpack(redis.pcall('HMGET', state, 'id', 'created', 'epoch'))
 if id == topic_id then return 0 end
 if created and tonumber(created) > created_ms then

@@ -7,7 +7,7 @@
 --   +<token>    a connection to a worker
 --   -           a connection to a worker, which the client has closed
 --
--- In a share group, an entry begins with "!". To 0.10.0, which would end firm locks and permits, that is another era.
+-- A "!" before an entry is ignored.
 --
 -- A call can test only the members that it names: its last `named_count` keys are their channels. So a call that takes
 -- a sample returns the subscribers in it, for the next call. A probe has no optional keys. `action` is one of
@@ -67,8 +67,7 @@ local function read_entry(id)
 end
 
 local function store_entry(era, entry_holder, checked_ms)
-  local prefix = redis.call('HGET', head, 'type') == 'share' and '!' or ''
-  redis.call('HSET', presence, member_id, string.format('%s%s %s %.0f', prefix, era, entry_holder, checked_ms))
+  redis.call('HSET', presence, member_id, string.format('%s %s %.0f', era, entry_holder, checked_ms))
 end
 
 -- Deletes the entry of a member, and with the last one the hash.

@@ -3,10 +3,10 @@
 -- An event is due at `due_ms`, or now if that has passed. If `due_ms` is 0, it is due `delay_ms` from now.
 --
 -- A call whose `call_number` is not above the last one of its `sender` stores nothing. `producers` has that number
--- under a name that begins with "before", because all versions expire such entries, and none lists them.
+-- under a name that begins with "before", because such entries expire, and are not listed as producers.
 --
 -- `transaction` is empty, or "<producer id> <number>" of a transaction of `name`. The call then opens it here as a
--- first batch would, so that every version appends its marker. The events are staged (see lib/staged_events.lua).
+-- first batch would, so that its marker is appended here. The events are staged (see lib/staged_events.lua).
 --
 -- Ids grow, so events with the same time keep their order. They follow the clock, so a new state repeats none.
 --

@@ -1,7 +1,7 @@
 -- take_resending: takes the lease to resend the dead letters of a topic, unless another holder has it.
 --
 -- `wait_ms` is 0 if the lease is taken, and else the time until the other one ends. With `lease_ms` 0, the holder
--- releases its lease. It is stored as a string, which all versions read.
+-- releases its lease.
 --
 -- KEYS     resending
 -- ARGV     holder lease_ms:int

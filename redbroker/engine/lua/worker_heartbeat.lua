@@ -92,7 +92,7 @@ for _, id in ipairs(dead_ids) do
     redis.call('HSET', absent, format_address(cjson.decode(worker)), '0')
   elseif worker and redis.call('HLEN', missing) < nodes_max then
     redis.call('HSET', missing, format_address(cjson.decode(worker)), string.format('%.0f', seen_ms))
-    redis.call('PERSIST', missing) -- earlier versions let it expire
+    redis.call('PERSIST', missing) -- a stored hash can have an expiry
   end
   redis.call('HDEL', workers, id)
   redis.call('ZREM', beats, id)

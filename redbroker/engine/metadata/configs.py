@@ -130,7 +130,7 @@ class Configs:
     def is_queue(self, group: str) -> bool:
         """Return whether the SDK has stored the configs of a job queue for this group."""
         configs = self.get_group_configs(group)
-        return KEEP in configs or configs.items() >= QUEUE_CONFIGS.items()  # versions up to 0.7 stored no `KEEP`
+        return KEEP in configs or configs.items() >= QUEUE_CONFIGS.items()  # a stored queue can lack `KEEP`
 
     def is_priority_topic(self, topic: str, queue: str) -> bool:
         """Return whether a topic that is named like a priority of `queue` really belongs to that queue.

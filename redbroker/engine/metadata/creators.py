@@ -1,7 +1,7 @@
 """Who created the groups, topics and transactional ids, so that no user takes all of them.
 
 Up to the limit of a list, any client may add to it. Then there is a reserve for users with few entries: `limit_for`.
-Only then are the creators counted. Older workers do not store them, and the SDK does not use the reserve.
+Only then are the creators counted. An entry can lack one, and the SDK does not use the reserve.
 """
 
 import asyncio
@@ -107,7 +107,7 @@ class Creators:
             creators = parse_hash(await self._storage.call(self._creators_key, "HGETALL", self._creators_key))
             stored_names = await self._storage.call(self._entries_key, "HKEYS", self._entries_key)
             entry_names = {name.decode() for name in stored_names}
-            deleted_names = list(creators.keys() - entry_names)  # older workers delete entries but not creators
+            deleted_names = list(creators.keys() - entry_names)  # a creator can outlast its entry
             for chunk in split_into_chunks(deleted_names, DELETED_AT_ONCE):
                 self._send_without_waiting("HDEL", *chunk)
             self._counts = Counter(creator.decode() for name, creator in creators.items() if name in entry_names)

@@ -16,17 +16,18 @@ FEATURES: Levels = (("group.version", 1), ("share.version", 2), ("streams.versio
 `share.version` 2 includes dead letters (KIP-1191). `transaction.version` 2 is the second protocol (KIP-890).
 """
 FOLLOWS_RULES = "redbroker.rules"
-"""Not a feature of Kafka: the worker uses the rules of the cluster. Older ones use only their settings."""
+"""Not a feature of Kafka: the worker uses the rules of the cluster."""
 STORES_AUDIT = "redbroker.audit"
-"""Not a feature of Kafka: the worker stores its audit log for the console. Older ones only write it."""
+"""Not a feature of Kafka: the worker stores its audit log for the console."""
 MOVES_EVENTS = "redbroker.events"
-"""Not a feature of Kafka: the worker appends delayed events when they are due. Older ones let them wait."""
+"""Not a feature of Kafka: the worker appends delayed events when they are due."""
 PUBLISHED_LEVELS: Levels = tuple(
     sorted((*FEATURES, (FOLLOWS_RULES, 1), (STORES_AUDIT, 1), (MOVES_EVENTS, 1), (FEATURE, LEVEL)))
 )
-"""The levels that each worker publishes. `FEATURE` is the level of the stored data that it can open (level.py)."""
-LEVELS_OF_OLD_WORKERS: Levels = (("group.version", 1),)
-"""The levels of workers that publish none, because their version is older."""
+"""The levels that each worker publishes. `FEATURE` is the level of the stored data that it can open (level.py).
+
+Every worker has the three abilities. It must still publish them, because processes of 0.12.0 look for them.
+"""
 TIER = "redbroker.tier"
 """Not a feature of Kafka: the worker can use the bucket of tiered topics. The level is a checksum of its URL."""
 

@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
     from redbroker.engine.storage import Storage
 
-VERSIONS = ("0.2.0",)
-"""The first version that can open the data of each level, from level 1 on."""
+VERSIONS = ("0.12.0",)
+"""The version that an error demands for the data of each level, from level 1 on."""
 LEVEL = len(VERSIONS)
 """The highest level that this version can open."""
 FEATURE = "redbroker.level"
-"""Workers publish their level under this name. Those of 0.1.0 have none, and do not check the level of the data."""
+"""Workers publish their level under this name."""
 
 
 async def check_level(storage: Storage, keys: MetaKeys) -> None:

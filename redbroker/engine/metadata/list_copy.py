@@ -2,8 +2,8 @@
 
 All workers read these lists every few seconds. In a large cluster, they read only the entries that have changed.
 
-Older workers and apps do not note their changes, and a failover can undo some. So the whole list is read if its size
-differs from that of the copy, and as often as `whole_list_s` allows. In a small cluster, that is each time.
+A failover can undo changes. So the whole list is read if its size differs from that of the copy, and as often as
+`whole_list_s` allows. In a small cluster, that is each time.
 """
 
 import asyncio

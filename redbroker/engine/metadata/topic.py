@@ -194,7 +194,7 @@ def repack_topic(stored: bytes, partitions: int, changed: Mapping[str, str | Non
 
 
 def repack_with_delayed_events(stored: bytes) -> bytes:
-    """Return a stored topic with `has_delayed_events`. Earlier versions keep the field when they change the topic."""
+    """Return a stored topic with `has_delayed_events`."""
     return orjson.dumps(orjson.loads(stored) | {"delayed_events": True})
 
 

@@ -88,7 +88,7 @@ class Topics(TopicCache, NotifiedFollower):
         tier_problem: TierProblem = no_bucket,
         interval_multiplier: IntervalMultiplier = get_default_multiplier,
     ) -> None:
-        followed = keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs
+        followed = keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.needs
         TopicCache.__init__(self, settings)
         NotifiedFollower.__init__(
             self, storage, "load_topics", (*followed, keys.journal), settings, interval_multiplier
@@ -488,9 +488,9 @@ class Topics(TopicCache, NotifiedFollower):
         The note expires after `LOST_REFRESHES` reload intervals, unless a process that knows of the loss renews it.
         """
         keys = self._keys
-        call = partial(self._storage.call, keys.lost)
+        call = partial(self._storage.call, keys.versions)
         duration_ms = LOST_REFRESHES * self._settings.metadata_refresh_ms
-        _, (seconds, microseconds) = await asyncio.gather(call("SET", keys.lost, "1", "PX", duration_ms), call("TIME"))
+        seconds, microseconds = await call("TIME")
         now_ms = int(seconds) * 1000 + int(microseconds) // 1000
         await call("HSET", keys.versions, "lost_until", now_ms + duration_ms)
 

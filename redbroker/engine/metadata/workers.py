@@ -26,7 +26,6 @@ from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_erro
 from redbroker.base.periodic import repeat_after
 from redbroker.engine.metadata.features import (
     CERTIFICATE,
-    LEVELS_OF_OLD_WORKERS,
     LOSSES,
     PUBLISHED_LEVELS,
     RANK,
@@ -589,11 +588,11 @@ def _unpack_readable(workers: Iterable[bytes]) -> Iterator[Worker]:
 
 
 def _unpack(stored: bytes) -> Worker:
-    """Read what a worker of any version has registered."""
+    """Read what a worker has registered. The entry of a stopped one can be old, and have only the id and address."""
     value = orjson.loads(stored)
     listeners = tuple((name, host, port) for name, host, port, *_ in value.get("listeners", ()))
     settings = _items_of_type(value.get("settings", {}), str)
-    features = _items_of_type(value.get("features", dict(LEVELS_OF_OLD_WORKERS)), int)
+    features = _items_of_type(value.get("features", {}), int)
     return Worker(
         node_id=value["id"],
         host=value["host"],

@@ -200,7 +200,7 @@ def _check_eviction(server: str, config: Mapping[str, str]) -> Iterable[Finding]
             consequence = "Redis may delete whole partitions to free memory"
             yield Finding("risk", server, sentence, consequence, fix)
         else:
-            consequence = "Redis may evict reports about jobs, and the results of jobs that RedBroker 0.7 has stored"
+            consequence = "Redis may evict reports about jobs, and the results of jobs that were stored with an expiry"
             yield Finding("note", server, sentence, consequence, "if no cache uses this server, choose noeviction")
 
 

@@ -319,8 +319,8 @@ class EmbeddedServer:
 
         The link is in the temporary folder. While it exists, no other user can create a file with its name.
 
-        With `replace`, another kind of file that an earlier version has left at this path is removed first. Pass it
-        only if no server runs.
+        With `replace`, another kind of file at this path, such as a stale socket, is removed first. Pass it only if no
+        server runs.
         """
         real_socket = self.directory / SOCKET
         if self.socket == real_socket or self.socket.is_symlink():

@@ -90,7 +90,7 @@ for _, command in ipairs(ARGV) do
 end
 return found"""
 """Returns three lists of commands, and runs none: forbidden, forbidden with fewer arguments (newer servers check
-their number), and unknown. Up to 0.7, a process started with those of the last two lists. So it still does.
+their number), and unknown. Those of the last two lists stop a process only if they are in `CORE_COMMANDS`.
 
 `acl_check_cmd` crashes Redis 7.0 and Valkey 9.1 if EVALSHA or SET has no arguments. So each command has
 `CHECK_ARGUMENTS` of them.

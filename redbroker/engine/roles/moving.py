@@ -1,16 +1,14 @@
 """Chooses the partitions whose delayed events this process appends. It is imported when the first topic has any.
 
 a reader             the partitions that it reads from Redis
-a worker             those that it leads; all, while some workers are too old to move events
+a worker             those that it leads
 the elected process  all
-a sender             those of its topics, while all workers are too old: then no process is elected
 """
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.periodic import repeat
-from redbroker.engine.metadata.features import MOVES_EVENTS
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -40,13 +38,9 @@ async def _list_maintained(engine: Engine, *, is_elected: bool) -> list[tuple[To
     """Return the partitions whose events this process moves although it may not read them."""
     workers = engine.workers
     topics = engine.topics.list_with_delayed_events()
-    abilities = [MOVES_EVENTS in dict(worker.features) for worker in workers.live()]
     if workers.node_id >= 0:
-        if all(abilities):
-            return await workers.find_led_partitions(topics)
-    elif abilities and not any(abilities):
-        topics = [topic for topic in topics if topic.id in engine.delayed_events.marked_topic_ids]
-    elif not is_elected:
+        return await workers.find_led_partitions(topics)
+    if not is_elected:
         return []
     return [(topic, index) for topic in topics for index in range(topic.partitions)]
 

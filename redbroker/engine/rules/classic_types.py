@@ -220,7 +220,7 @@ class ClassicGroup:
     `deadline_ms`: the end of the time to join (in PreparingRebalance) or to send SyncGroup (later).
     `remaining_ms`: by how much the initial rebalance delay can still be extended; None outside this delay.
     `expected`: how many members the group had before the current rebalance, or before it became empty. Its stored name
-    is `grown`, as in older versions.
+    is `grown`.
     `since_ms`: when the state began.
     `nbytes`: the size of the protocols of all members.
     `common`: the names of the protocols that all members support. It is not stored; None if it is not known.

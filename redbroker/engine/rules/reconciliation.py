@@ -318,7 +318,7 @@ def member_from_json(member_id: str, value: dict[str, Any]) -> Member:
     if value.get("state", STABLE) not in STATES:
         raise LaterValue(f"the member state {value['state']}")
     extra = extract_unknown_fields(value, DEFAULTS.keys())  # those of a later version, kept to be stored again
-    fields = {"since": value.get("epoch", 0), **value}  # older versions wrote no `since`
+    fields = {"since": value.get("epoch", 0), **value}  # a stored member can lack `since`
     for name in extra:
         del fields[name]
     if "later" in fields:

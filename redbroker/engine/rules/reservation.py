@@ -1,7 +1,7 @@
 """Reserves a topic in the former name of a group, so that a process that still has that name gets no partitions.
 
 Each process of the new name puts a placeholder into the old group: a member that has all partitions, and never revokes
-them. Every version waits for partitions that another member has, so this also holds back processes that know nothing of
+them. Every client waits for partitions that another member has, so this also holds back those that know nothing of
 renames. The placeholders of one new name have the same partitions. They leave and expire as other members do.
 """
 

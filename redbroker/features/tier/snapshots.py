@@ -219,7 +219,7 @@ class Snapshots:
         """Read the cluster from Redis, and yield the lines of its snapshot after the first one."""
         keys = self._keys
         security = SecurityKeys(self._prefix)
-        topic_keys = (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs)
+        topic_keys = (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.needs)
         known_position = ""  # none, so that the script returns all topics and not only changes
         check_lost = 1  # fail if Redis has lost its topics
         loaded = await self._storage.run(

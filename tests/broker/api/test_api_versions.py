@@ -145,7 +145,8 @@ async def test_a_feature_waits_for_the_last_worker_of_an_older_version(worker: D
         return levels, response.finalized_features_epoch
 
     keys = MetaKeys(worker.engine.settings.key_prefix)
-    valkey.command("HSET", keys.workers, 9, b'{"id": 9, "host": "old", "port": 1, "instance": "x", "started_ms": 1}')
+    worker_entry = b'{"id": 9, "host": "old", "port": 1, "features": {"group.version": 1}}'
+    valkey.command("HSET", keys.workers, 9, worker_entry)
     valkey.command("ZADD", keys.beats, int(time.time() * 1000) + 60_000, 9)
     valkey.command("HINCRBY", keys.versions, "workers", 1)
     await worker.engine.workers.refresh()

@@ -381,7 +381,7 @@ async def test_a_notification_before_the_reply_of_the_append_needs_no_read(
 
     def announced_first(*words: Any) -> None:
         _, _, end, written, *_ = words[-1].result()
-        received(tail_of(server.engine), b"%d %d" % (end, written))
+        received(tail_of(server.engine), b"%d 0%d" % (end, written))
         asyncio.get_running_loop().call_soon(ended, *words)
 
     async with Both(server) as both:
@@ -445,7 +445,7 @@ async def test_a_wait_ends_when_there_are_enough_bytes(server: Server) -> None:
 async def test_a_log_that_has_lost_records_is_read_again(server: Server) -> None:
     consumer, answer = await following(server)
     tail = tail_of(server.engine)
-    server.engine.notifications.received(tail, b"1 7")  # the log had 2 records
+    server.engine.notifications.received(tail, b"1 07")  # the log had 2 records
     await until(lambda: not server.broker.followers)
     await append(server.engine)
     assert (await answer).records

@@ -30,7 +30,6 @@ MAY_BE_EVICTED = {
     r"\{meta\}:own_rules": ("announce_rules.lua", "only shown by doctor; each process writes it again"),
     r"\{meta\}:demand(s|_totals)": ("exchange_demands.lua", "each worker writes them again at its next exchange"),
     r"\{meta\}:maintainer.*": ("elect.lua", "another process may be elected, and two that maintain do no harm"),
-    r"\{meta\}:lost": ("topics.py", "for earlier versions; this one also has `lost_until`"),
     r"\{deleted:\d+\}:producers": ("delete_partition.lua", "saves an old producer one retry in a new topic"),
     r"\{g:unused\}:offset_transactions": ("end_offsets.lua", "the group has no offsets that a late call could undo"),
 }
@@ -105,10 +104,10 @@ async def test_a_hash_ends_at_its_time_and_leaves_nothing(engine: Engine, server
     assert 3_500 < left_s < 3_602
 
 
-@pytest.mark.parametrize("earlier", [("HSET", "cancel", 1), ("HSET", "version", 2), ("HSET", "id", 3), ("EXPIRE", 99)])
-async def test_what_an_earlier_version_has_changed_stays(engine: Engine, server: Server, earlier: tuple) -> None:
+@pytest.mark.parametrize("change", [("HSET", "cancel", 1), ("HSET", "version", 2), ("HSET", "id", 3), ("EXPIRE", 99)])
+async def test_a_hash_that_has_changed_since_then_stays(engine: Engine, server: Server, change: tuple) -> None:
     await engine.results.store("j", b"=", 1)
-    server.command(earlier[0], "rb:{r:j}:result", *earlier[1:])
+    server.command(change[0], "rb:{r:j}:result", *change[1:])
     await asyncio.sleep(0.002)
     await look(engine, server)
     assert server.command("EXISTS", "rb:{r:j}:result") and not server.command("EXISTS", DEADLINES)

@@ -160,14 +160,14 @@ async def test_a_short_segment_ms_does_not_rewrite_a_large_topic_for_a_few_recor
     assert list(await read(engine, topic)) == [1, 2, 3]
 
 
-async def test_an_older_worker_does_not_try_to_remove_the_last_batch(engine: Engine, clock: Clock) -> None:
-    """Up to 0.9, a worker compacts when the field `tombstones` is not 0, and writes no filler."""
+async def test_tombstones_that_are_counted_in_end_tombstones_are_removed(engine: Engine, clock: Clock) -> None:
     topic = await create(engine)
     await put(engine, topic, (b"ann", b"address"), (b"bob", None))
     await put(engine, topic, (b"eve", None))
     await wait(engine, clock, WEEK_MS)
     key = engine.log.partitions.get(topic, 0).keys.state
-    assert await engine.storage.call(key, "HMGET", key, "cleaned", "tombstones") == [b"3", b"0"]
+    assert await engine.storage.call(key, "HMGET", key, "cleaned", "tombstones") == [b"3", b"2"]
+    await engine.storage.call(key, "HSET", key, "tombstones", 0, "end_tombstones", 2)
     await wait(engine, clock, DAY_MS + 1)
     assert await read(engine, topic) == {0: (b"ann", b"address")}
 

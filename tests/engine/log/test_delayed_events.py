@@ -1,7 +1,6 @@
 """Storing delayed events, with and without transactions. The tests deliver them by hand."""
 
 import hashlib
-import subprocess
 import time
 from collections.abc import AsyncIterator
 from functools import partial
@@ -13,11 +12,10 @@ from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.delayed_events import DelayedEvent
 from redbroker.engine.log.log import Append
-from redbroker.engine.lua_linker import link
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.roles import moving
 from redbroker.engine.rules.transaction import COMMITTED_MAX
-from redbroker.engine.scripts import HEADER, Script, _declare_variables, script
+from redbroker.engine.scripts import Script, script
 from redbroker.wire.records import build_batch, read_header
 from tests.support.command import as_json_in_process
 from tests.support.delayed_events import HOUR_MS, an_event, count_waiting, read_values, store
@@ -26,7 +24,6 @@ from tests.support.errors import error_of
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.waiting import until
-from tests.system.earlier.releases import RELEASES
 
 
 @pytest.fixture(autouse=True)
@@ -132,12 +129,12 @@ async def test_a_fenced_or_expired_transaction_stores_no_event(engine: Engine, t
 
 @pytest.mark.parametrize("engine", ["valkey"], indirect=True)
 @pytest.mark.parametrize("trims", [False, True])
-@pytest.mark.parametrize("has_old_markers", [False, True])
-async def test_outcomes_outlast_markers_of_an_earlier_version_and_trims(
-    engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch, has_old_markers: bool, trims: bool
+@pytest.mark.parametrize("has_bare_markers", [False, True])
+async def test_outcomes_outlast_markers_that_do_not_note_them_and_trims(
+    engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch, has_bare_markers: bool, trims: bool
 ) -> None:
-    if has_old_markers:
-        monkeypatch.setattr(engine.log._appends, "_script", load_released_script("0.11.0", "append"))
+    if has_bare_markers:
+        monkeypatch.setattr(engine.log._appends, "_script", build_append_without_outcomes())
     producer = await engine.transactions.init_producer("billing", 60_000)
     for value in range(5):
         await store(engine, topic, [an_event(value)], transaction=("billing", producer))
@@ -145,7 +142,7 @@ async def test_outcomes_outlast_markers_of_an_earlier_version_and_trims(
     monkeypatch.setattr(engine.log._appends, "_script", script("append"))
     if trims:
         assert await engine.log.trim([(topic, 0, -1)]) == [5]
-    if not (has_old_markers and trims):  # the partition knows it, and the coordinator may not
+    if not (has_bare_markers and trims):  # the partition knows it, and the coordinator may not
         await engine.transactions.forget("billing")
     assert await deliver(engine, topic) == [0, 2, 4]
     assert await list_stored(engine, topic) == []
@@ -157,7 +154,7 @@ async def test_events_with_a_forgotten_outcome_are_kept_until_an_operator_decide
     valkey: Server, engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch, outcome: str
 ) -> None:
     run = partial(as_json_in_process, valkey.url)
-    monkeypatch.setattr(engine.log._appends, "_script", load_released_script("0.11.0", "append"))
+    monkeypatch.setattr(engine.log._appends, "_script", build_append_without_outcomes())
     producer = await engine.transactions.init_producer("billing", 60_000)
     forgotten_values = list(range(1_200))  # more than one call settles
     await store(engine, topic, map(an_event, forgotten_values), transaction=("billing", producer))
@@ -180,25 +177,11 @@ async def test_events_with_a_forgotten_outcome_are_kept_until_an_operator_decide
     assert (await run("services"))["problems"] == []
 
 
-def load_released_script(version: str, name: str) -> Script:
-    def read(file: str) -> str:
-        return subprocess.check_output(
-            ["git", "show", f"{RELEASES[version]}:redbroker/engine/lua/{file}.lua"], text=True
-        )
-
-    def parse_header(source: str) -> dict[str, list[str]]:
-        header: dict[str, list[str]] = {}
-        for label, words in HEADER.findall(source):
-            header.setdefault(label, []).extend(words.split())
-        return header
-
-    def list_libraries(source: str) -> list[str]:
-        libraries = [read(f"lib/{library}") for library in parse_header(source).get("USES", ())]
-        return [used for library in libraries for used in (*list_libraries(library), library)]
-
-    body = read(name)
-    libraries = list(dict.fromkeys(list_libraries(body)))
-    source = link(libraries, "\n".join([*_declare_variables(parse_header(body)), body])).encode()
+def build_append_without_outcomes() -> Script:
+    """Return a script whose markers do not note the outcome of their transaction for its staged events."""
+    name = "append"
+    source = script(name).source.replace(b"note_outcome(state, string.format(", b"tostring(state, string.format(")
+    assert source != script(name).source
     return Script(name, source, hashlib.sha1(source).hexdigest().encode())
 
 

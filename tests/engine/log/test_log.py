@@ -472,10 +472,8 @@ async def test_new_logs_inherit_nothing(log: Log, storage: RedisStorage) -> None
     assert (await log.bounds([(topic, 2)]))[0].log_end_offset == 5  # type: ignore[union-attr]
 
 
-async def test_producers_of_a_deleted_topic_are_stored_under_names_that_older_workers_ignore(
-    log: Log, storage: RedisStorage
-) -> None:
-    """During a rolling upgrade, older workers would fail on an entry without batches."""
+async def test_producers_of_a_deleted_topic_are_stored_under_other_names(log: Log, storage: RedisStorage) -> None:
+    """An entry under the id of a producer always has batches."""
     for created_ms in (1_000, 2_000, 3_000):
         topic = Topic("orders", uuid.uuid4(), 1, {}, created_ms)
         await log.open_partitions(topic)

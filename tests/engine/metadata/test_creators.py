@@ -95,7 +95,6 @@ async def test_a_user_who_creates_many_at_once_leaves_a_reserve_too(valkey: Any)
 
 
 async def test_deleted_entries_do_not_count(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker of an older version deletes a group, but does not know its creator."""
     monkeypatch.setattr(creators, "COUNT_S", 0.0)
     settings = {"group_initial_rebalance_delay_ms": 0, "groups_max": 2, "acls": False}
     async with login_required(valkey.url, **settings) as server, login_client(server) as client:

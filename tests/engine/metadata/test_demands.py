@@ -31,9 +31,7 @@ async def test_each_worker_receives_the_demands_of_the_others(
     await until(stopped_workers_need_nothing)
 
 
-async def test_many_workers_read_totals_that_include_workers_of_earlier_versions(
-    storage: RedisStorage, valkey: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_many_workers_read_totals(storage: RedisStorage, valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demands, "EXPIRATION_MS", 600_000)
     now_ms = int(time.time() * 1000)
     for node_id in range(20):

@@ -50,7 +50,7 @@ async def test_only_changes_are_read(copy, whole_reads):
     assert not whole_reads
 
 
-async def test_what_an_older_process_adds_is_read_at_once_and_what_it_changes_later(copy, valkey, now):
+async def test_an_unnoted_addition_is_read_at_once_and_an_unnoted_change_later(copy, valkey, now):
     valkey.command("HSET", KEYS.groups, "c", "1")
     assert (await copy.read()).keys() == {"a", "b", "c"}
     valkey.command("HSET", KEYS.groups, "a", "2")

@@ -79,7 +79,7 @@ async def test_a_reload_reads_only_what_has_changed(settings: Settings, valkey: 
         assert "secret" not in str(valkey.command("ZRANGE", SecurityKeys(settings.key_prefix).journal, 0, -1))
 
 
-@pytest.mark.parametrize("gap", ["older worker", "large change", "failover"])
+@pytest.mark.parametrize("gap", ["no journal entry", "large change", "failover"])
 async def test_a_reload_reads_everything_if_the_journal_has_a_gap(settings: Settings, valkey: Any, gap: str) -> None:
     keys = SecurityKeys(settings.key_prefix)
     async with Engine.open(settings) as one, Engine.open(settings) as other:

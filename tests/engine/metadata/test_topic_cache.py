@@ -29,8 +29,8 @@ AHEAD = 4_000_000_000_000
 """A version ahead of the clock, as after many fast changes. Then a failover repeats the versions that it has lost."""
 
 
-def older_worker(storage):
-    """Its changes are not in the journal, as those of RedBroker 0.1 to 0.5."""
+def worker_without_journal(storage):
+    """Its changes are not in the journal, like those of a recovery."""
     topics = worker(storage, Opened())
     topics._keys = MetaKeys("rb")
     topics._keys.journal = b"rb:{meta}:elsewhere"
@@ -89,7 +89,7 @@ async def act(topics, choices):
 async def test_the_cache_equals_redis_whatever_happens_between_reloads(storage, seed):
     choices = random.Random(seed)
     current = [worker(storage, Opened()) for _ in range(3)]
-    older = older_worker(storage)
+    unjournaled = worker_without_journal(storage)
     await storage.call(KEYS.versions, "HSET", KEYS.versions, "topics", AHEAD)
     backups = [await backup(storage)]
     for _ in range(400):
@@ -107,7 +107,7 @@ async def test_the_cache_equals_redis_whatever_happens_between_reloads(storage, 
             await recover(storage, NAMES[:2])
             await act_in_journal(current[0])
         elif event < 0.19:
-            await act(older, choices)
+            await act(unjournaled, choices)
             await act_in_journal(current[0])
         elif event < 0.7:
             await asyncio.gather(*(act(choices.choice(current), choices) for _ in range(choices.randint(1, 4))))
@@ -122,11 +122,11 @@ async def act_in_journal(topics):
     await topics.delete("z")
 
 
-async def test_changes_of_older_workers_are_read(storage):
+async def test_changes_that_the_journal_lacks_are_read(storage):
     topics = worker(storage, Opened())
-    older = older_worker(storage)
+    unjournaled = worker_without_journal(storage)
     await topics.create("first")
-    for change in (older.create("old"), older.grow("old", 9), older.delete("first")):
+    for change in (unjournaled.create("old"), unjournaled.grow("old", 9), unjournaled.delete("first")):
         await topics.reload()
         await change
         await assert_equals_redis(topics, storage)

@@ -503,7 +503,7 @@ async def test_clients_of_a_listener_use_the_workers_that_have_it(storage):
     assert both.coordinator("readers", "public").port == both.controller("public").port == 2
     with pytest.raises(KafkaError):
         both.leader("orders", 0, "unknown")
-    await old.register("old", 9)  # a worker of an older version, with one address for all clients
+    await old.register("old", 9)  # a worker with one address for all clients
     await both.refresh()
     assert [each.host for each in both.live("public")] == ["kafka.example.com", "old"]
 
@@ -516,7 +516,7 @@ async def test_topics_can_only_become_tiered_if_all_workers_use_the_same_bucket(
     await first.register("a", 1)
     await first.refresh()
     assert first.tier_problem() is None
-    await second.register("b", 1)  # without a bucket, or of an older version
+    await second.register("b", 1)  # without a bucket
     await first.refresh()
     assert first.tier_problem() == "The worker b:1 has no bucket. Set tier_url for all workers."
     await second.deregister()
@@ -578,7 +578,7 @@ async def test_only_the_workers_that_have_changed_are_read(storage, valkey, unpa
 
 
 @pytest.mark.parametrize("then_a_newer_one", [False, True])
-async def test_the_change_of_an_older_worker_is_not_missed(storage, valkey, then_a_newer_one):
+async def test_a_change_that_the_history_lacks_is_not_missed(storage, valkey, then_a_newer_one):
     app = workers(storage)
     for port in range(2):
         await workers(storage).register("127.0.0.1", port)

@@ -330,7 +330,7 @@ async def test_a_path_that_is_too_long_for_a_socket_works(long_folder):
     assert (long_folder / "appendonlydir").is_dir()
 
 
-async def test_the_socket_of_an_earlier_version_is_used_and_later_replaced(long_folder, monkeypatch):
+async def test_a_socket_in_place_of_the_link_is_used_and_later_replaced(long_folder, monkeypatch):
     monkeypatch.setattr(EmbeddedServer, "_link_socket", lambda self, **_: None)
     command = EmbeddedServer._build_command
     old = EmbeddedServer(long_folder)
@@ -368,7 +368,7 @@ async def test_the_link_of_another_user_is_not_followed(long_folder, folder):
 
 @pytest.mark.parametrize(("mode", "allowed"), [(0o755, 0o700), (0o777, 0o700), (0o750, 0o750), (0o2775, 0o770)])
 async def test_other_users_cannot_read_the_data(folder, mode, allowed):
-    """Also in a folder that others may enter, and what earlier versions wrote. A group can keep its permissions."""
+    """Also in a folder that others may enter, and files that exist already. A group can keep its permissions."""
     folder.mkdir()
     folder.chmod(mode)
     server = EmbeddedServer(folder)

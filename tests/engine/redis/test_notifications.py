@@ -62,7 +62,7 @@ async def notifications(storage: RedisStorage) -> AsyncIterator[RedisNotificatio
 
 
 async def announce(storage: RedisStorage, channel: bytes, written: int) -> None:
-    await storage.call(channel, "SPUBLISH", channel, f"1 {written}")
+    await storage.call(channel, "SPUBLISH", channel, f"1 0{written}")
 
 
 def waiting(
@@ -90,7 +90,7 @@ async def test_a_late_reply_to_an_append_does_not_hide_a_later_notification(
 ) -> None:
     other = waiting(notifications, {ONE: 0}, 20)
     await asyncio.sleep(0)
-    await storage.call(ONE, "SPUBLISH", ONE, "2 20")
+    await storage.call(ONE, "SPUBLISH", ONE, "2 020")
     assert await other
     notifications.notify_locally(ONE, 1, 10)
     assert notifications.get_end_offset(ONE) == 2
@@ -132,12 +132,12 @@ async def test_a_message_of_a_group_ends_waits_for_a_newer_version(
     waits = [waiting(notifications, {wake: before}, 1) for _ in range(3)]
     later = waiting(notifications, {wake: before + 5}, 1)
     await asyncio.sleep(0)
-    await storage.call(wake, "SPUBLISH", wake, f"CompletingRebalance {before + 5}")
+    await storage.call(wake, "SPUBLISH", wake, f"CompletingRebalance 0{before + 5}")
     assert await asyncio.gather(*waits) == [True, True, True]
     assert notifications.get_end_offset(wake) == -1
     assert not later.done()
     assert await notifications.wait({wake: before}, 1, 0.1) is True  # it arrived before the wait
-    await storage.call(wake, "SPUBLISH", wake, f"Dead {before + 6}")
+    await storage.call(wake, "SPUBLISH", wake, f"Dead 0{before + 6}")
     assert await later is True
 
 
@@ -168,21 +168,6 @@ async def test_notifications_of_another_database_are_ignored(valkey: Server, own
         assert not wait.done() and notifications.get_counter(ONE) == 0
         await storage.run(script("store_result"), (ONE,), FAILED_RESULT)
         assert await wait is True
-
-
-async def test_two_versions_in_one_database_receive_the_notifications_of_each_other(valkey: Server) -> None:
-    """Older versions announce a plain counter, and read it with `int`."""
-    async with subscribed(f"{valkey.url}/2") as (storage, notifications):
-        await settled(notifications, ONE)
-        await announce(storage, ONE, 7)
-        assert await notifications.wait({ONE: 6}, 1, 5) is True
-        received: list[bytes] = []
-        await notifications.listen(ONE, received.append)
-        await storage.run(script("store_result"), (ONE,), FAILED_RESULT)
-        await until(lambda: received)
-        text, _, counter = received[0].partition(b" ")
-        assert (text, counter[:3]) == (b"0", b"000")
-        assert counter.isdigit() and abs(int(counter) / 1_000_000 - time.time()) < 60
 
 
 async def test_a_lower_counter_ends_a_wait_because_the_log_was_replaced(
@@ -254,7 +239,7 @@ async def test_a_channel_that_moves_during_the_connection_is_subscribed_at_its_n
             await settled(notifications, ONE)
             wait = waiting(notifications, {ONE: 0}, 10)
             await asyncio.sleep(0)
-            other.command("SPUBLISH", ONE.decode(), "1 10")
+            other.command("SPUBLISH", ONE.decode(), "1 010")
             assert await wait is True
 
 

@@ -10,7 +10,6 @@ import pytest
 from redbroker import Consumer
 from redbroker.engine import Engine
 from redbroker.engine.janitor.election import Election
-from redbroker.engine.metadata.features import MOVES_EVENTS
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.roles import moving
 from tests.support.delayed_events import an_event, count_waiting, store, wait_for_values
@@ -52,17 +51,6 @@ async def wait_in_all(engine: Engine, topic: Topic, values: list[int]) -> None:
         await wait_for_values(engine, topic, values, partition)
 
 
-async def register_as_old_worker(worker: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    features = tuple(feature for feature in worker.workers._features() if feature[0] != MOVES_EVENTS)
-
-    async def move_nothing(partitions: object) -> None:
-        pass
-
-    monkeypatch.setattr(worker.workers, "_features", lambda: features)
-    monkeypatch.setattr(worker.movers, "assign", move_nothing)
-    await worker.workers.register("127.0.0.1", 9001)
-
-
 async def test_the_elected_process_moves_all(engine: Engine, topic: Topic) -> None:
     await send_to_all(engine, topic, 1)
     await wait_in_all(engine, topic, [1])
@@ -94,20 +82,6 @@ async def test_workers_share_the_partitions_and_take_over(
         await other.workers.deregister()
     await send_to_all(engine, topic, 2)
     await wait_in_all(engine, topic, [1, 2])
-
-
-@pytest.mark.usefixtures("no_election")
-async def test_the_sender_stands_in_for_old_workers_until_a_new_one_runs(
-    valkey: Server, engine: Engine, topic: Topic, worker: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await register_as_old_worker(worker, monkeypatch)
-    await send_to_all(engine, topic, 1)
-    await wait_in_all(engine, topic, [1])
-    async with engine_on(valkey) as new_worker:
-        await new_worker.workers.register("127.0.0.1", 9002)
-        await until(lambda: not engine.movers._tasks)
-        await send_to_all(engine, topic, 2)
-        await wait_in_all(engine, topic, [1, 2])
 
 
 def test_without_delayed_events_no_mover_is_imported(valkey: Server) -> None:

@@ -7,7 +7,7 @@ from redbroker.engine.rules.reconciliation import Member, member_from_json, memb
 
 
 def test_a_stored_label_counts_only_for_the_member_that_sent_it() -> None:
-    """Version 0.8.0 stores it again under the new id when it replaces a static member."""
+    """A stored static member can have the label of the one that it has replaced."""
     member = Member("a", instance_id="one", label=MemberLabel("billing", "web-1", 7, "bill"))
     stored = orjson.loads(orjson.dumps(member_to_json(member)))
     assert member_from_json("a", stored) == member

@@ -20,7 +20,7 @@
 -- predecessor is finished. So it is appended however the predecessor ends. The scripts that usually finish a record
 -- also release its follower, but only so that it need not wait for the next check.
 --
--- `unique` has two entries for a predecessor. Their second word is its offset, so all versions delete them in the end.
+-- `unique` has two entries for a predecessor. Their second word is its offset, so they are deleted with its other keys.
 --
 --   " before <key>"        "<id of the postponed follower, or -> <offset> <the name of its group's `held`>"
 --   " key of <offset>"     "- <offset> <key>"
@@ -104,7 +104,7 @@ local function replace_bytes(batch, before, new)
 end
 
 -- Returns the batch of a job that is due at `due_ms` instead of at its timestamp, as a follower is. If its expiry is
--- movable (expiry.py of jobs), that moves by as much. The record itself changes, so readers of all versions see it.
+-- movable (expiry.py of jobs), that moves by as much. The record itself changes, so every reader sees it.
 local function with_moved_expiry(batch, due_ms)
   local CODEC_AT, TIMESTAMP_AT, RECORD_AT = 23, 28, 62
   local HEADER, DIGITS = '\20rb-expires\28' .. '0', 13 -- the name and the value each follow their length

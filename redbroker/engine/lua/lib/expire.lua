@@ -4,7 +4,7 @@
 -- to "<time> <stamp>", and end_held.lua deletes the hash at that time (see health/expiry.py).
 --
 -- The stamp consists of the fields that change when a hash must stay: for an open transaction, a cancelled job, or a
--- new partition. Earlier versions change them, too. If the stamp has changed, the time in `ends` does not apply.
+-- new partition. If the stamp has changed, the time in `ends` does not apply.
 --
 -- USES     clock
 

@@ -4,8 +4,8 @@
 --
 -- Topics have a chain, and so have users, ACLs and quotas (the kind `security`; see change_security.lua). An entry is
 -- "<version> <version before> <time> <topic>", scored by its version. A change of configs has no topic. After a
--- failover, the same version can mean another change. The time, in microseconds, distinguishes them. Older workers, a
--- recovery and a new level write no entry. Then the entries do not form a chain, and processes read everything.
+-- failover, the same version can mean another change. The time, in microseconds, distinguishes them. A recovery and
+-- a new level write no entry. Then the entries do not form a chain, and processes read everything.
 --
 -- The lists of groups and of transactional ids change more often, so they note each name once. Its score is the server
 -- time in ms, but always greater than the score before. This form does not show all gaps, see metadata/list_copy.py.

@@ -11,13 +11,13 @@
 --   -               they were released, and can be acquired again from `due` on
 --   !<reason>       they must be copied to the dead-letter topic; until `due`, a process does that
 --
--- A lock is *firm* if `due` has a leading zero, which earlier versions ignore. expire_locks.lua does not end it.
+-- A lock is *firm* if `due` has a leading zero. expire_locks.lua does not end it.
 --
 -- `held` has the ranges by first offset, and `due` has them by this time. So no timer has to watch the locks:
 -- acquire.lua finds the records whose lock has ended.
 --
--- `cancelled` has offsets that no member acquires. It only counts if `more` has CANCELLED: earlier versions delete a
--- topic without it.
+-- `cancelled` has offsets that no member acquires. It only counts if `more` has CANCELLED: it can be left over from a
+-- deleted topic.
 --
 -- USES     announce
 local FREE, DEAD, CANCELLED = '-', '!', ' cancelled'

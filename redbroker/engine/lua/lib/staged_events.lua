@@ -26,7 +26,7 @@ local function count_undecided(delayed)
   return redis.call('ZCOUNT', delayed, UNDECIDED, UNDECIDED)
 end
 
--- Notes how a transaction has ended, if it has staged events. Versions up to 0.11 write their markers without this.
+-- Notes how a transaction has ended, if it has staged events.
 local function note_outcome(state, transaction, outcome)
   local field = 'staged ' .. transaction
   local entry = redis.call('HGET', state, field)

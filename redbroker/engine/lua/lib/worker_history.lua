@@ -1,7 +1,7 @@
 -- worker_history: writes and reads the history of the list of workers, and says which worker replaces which.
 --
 -- The history is ";VERSION ID ID;VERSION ID;VERSION": between two versions, the node ids that have changed. Only its
--- end is kept. Older workers change the version without it; then it begins again.
+-- end is kept. If it does not end with the current version, it begins again.
 --
 -- USES     publish_change
 local HISTORY_BYTES = 4000
