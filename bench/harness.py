@@ -245,7 +245,7 @@ def add_round(results: Results, workload: Workload, found: dict[str, dict[str, S
 
 def passes(what: Measure, contender: str, series: Series) -> bool | None:
     """Whether the medians reach the target."""
-    return what.passes(contender, series.median, series.ratio, series.kafka_ratio, series.earlier_ratio)
+    return what.passes(contender, series.median, series.ratio, series.kafka_ratio)
 
 
 def servers_cpu_us(series: Series | None) -> float | None:

@@ -1,7 +1,7 @@
 """The measures, with their units and targets.
 
 A target limits the value (`at_least`, `at_most`). If that depends on the machine, it limits a ratio in the same round:
-to `baseline` (`ratio_at_least`, `ratio_at_most`), to Apache Kafka, or to the commit of `--earlier`.
+to `baseline` (`ratio_at_least`, `ratio_at_most`), or to Apache Kafka.
 
 No target is beyond a known floor of the design. docs/internals/benchmarks.md has the measurements of these floors.
 """
@@ -36,7 +36,6 @@ class Measure:
     baseline: str = "tansu"
     kafka_at_least: float | None = None
     kafka_at_most: float | None = None
-    earlier_at_most: float | None = None
 
     @property
     def target(self) -> str:
@@ -48,7 +47,6 @@ class Measure:
             (self.at_most, f"≤ {{:,g}} {self.unit}"),
             (self.kafka_at_least, "≥ {:g} × kafka"),
             (self.kafka_at_most, "≤ {:g} × kafka"),
-            (self.earlier_at_most, "≤ {:g} × earlier"),
         )
         return ", ".join(text.format(bound) for bound, text in bounds if bound is not None)
 
@@ -63,9 +61,7 @@ class Measure:
         is_rate_of_work = self.unit.endswith("/s") and self.at_most is None
         return is_rate_of_work or self.unit in ("s", "ms", "µs")
 
-    def passes(
-        self, contender: str, value: float, ratio: float | None, to_kafka: float | None, to_earlier: float | None
-    ) -> bool | None:
+    def passes(self, contender: str, value: float, ratio: float | None, to_kafka: float | None) -> bool | None:
         """Whether the value reaches the target. None if no target applies."""
         limits = (
             (value, self.at_least, ge),
@@ -74,7 +70,6 @@ class Measure:
             (ratio, self.ratio_at_most, le),
             (to_kafka, self.kafka_at_least, ge),
             (to_kafka, self.kafka_at_most, le),
-            (to_earlier, self.earlier_at_most, le),
         )
         met = [within(found, limit) for found, limit, within in limits if found is not None and limit is not None]
         return all(met) if met and contender in JUDGED else None
@@ -208,7 +203,7 @@ ALL = (
     *ONE_SEND,
     Measure("one_send_append_time", "time in Redis for one append", "µs", 1),
     Measure("one_send_append_ratio", "the same / a bare script with the same commands", "×", 2, at_most=1.6),
-    Measure("one_send_port_p50", "serial produce in turns, p50 (target: beside 0.9.0)", "ms", 3, earlier_at_most=0.8),
+    Measure("one_send_port_p50", "serial produce in turns, p50", "ms", 3),
     Measure("distance_round_trip", "round trip between the processes", "ms", 2),
     *DISTANCE,
     *SHOP,

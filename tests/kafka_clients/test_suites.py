@@ -118,7 +118,7 @@ def test_a_tree_that_cannot_run_fails(
 
 def use_as_earlier(root: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[str, str]:
     """Let the package in `root` be that of an earlier commit, and return the option for this commit."""
-    version = Version("old", root, sys.executable)
+    version = Version("old", root)
     monkeypatch.setattr("tests.kafka_clients.suites.__main__.released", lambda _: version)
     return "--earlier", version.name
 

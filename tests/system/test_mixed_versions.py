@@ -1,7 +1,6 @@
 """Workers of two versions on the same Redis: each runs its own scripts and keeps what the other one has added."""
 
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -54,8 +53,8 @@ def test_workers_with_different_scripts_serve_the_same_topic(valkey: Server, tmp
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_rolling_update_and_the_way_back_lose_nothing(tmp_path: Path) -> None:
-    """`make faults FROM=…` does the same with real earlier versions."""
-    version = Version("other", other_version(tmp_path / "other"), sys.executable)
+    """`make faults FROM=…` does the same with a real release."""
+    version = Version("other", other_version(tmp_path / "other"))
     plan = Plan(
         cluster=False,
         partitions=3,

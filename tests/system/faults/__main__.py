@@ -124,13 +124,8 @@ def long_run(
     if rate is not None:
         plan = replace(plan, rate=rate)
     if old:
-        try:
-            version = released(old)
-            clients = clients_of(version, load.value)
-        except RuntimeError as error:
-            sys.exit(str(error))
         policy = replace(plan.policy, faultless=True)
-        plan = replace(plan, workers=3, clients=clients, released=version, policy=policy)
+        plan = replace(plan, workers=3, clients=clients_of(load.value), released=released(old), policy=policy)
     start = take_reading()
     try:
         outcome = run(plan, history, roll if old else rounds)

@@ -4,7 +4,7 @@ Writers send numbered values to every partition in turn at a steady rate; reader
 stop cleanly when their standard input is closed, which also happens if the parent process dies. A send that ends with
 an error is `info`: because of the client's retries, it may have been stored.
 
-Some processes run with an older version of RedBroker, so each one imports only the module of its kind.
+In a rolling update, some processes run with the last release. Each one imports only the module of its kind.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
 """The clients of a service with drawn options: one sends records and jobs, and others handle them.
 
-`place.topic` is the name of the service. This file uses only the public SDK of 0.8.0, so it also runs with that
-release. `promise_checker.py` describes the lines that it writes to the history.
+`place.topic` is the name of the service. `promise_checker.py` describes the lines that it writes to the history.
 """
 
 import asyncio
@@ -11,7 +10,7 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 from zlib import crc32
 
@@ -71,9 +70,7 @@ class DrawnService:
             function = self._handle_batch if handler.is_async else self._handle_batch_in_thread
         if handler.session_timeout_ms is not None:
             arguments["session_timeout_ms"] = handler.session_timeout_ms
-        retry = Retry(attempts=handler.attempts, backoff_s=handler.backoff_s)
-        if handler.keeps_order and hasattr(retry, "keep_order"):  # 0.8.0 lacks it
-            retry = replace(retry, keep_order=True)
+        retry = Retry(attempts=handler.attempts, backoff_s=handler.backoff_s, keep_order=handler.keeps_order)
         subscribe = self.records.subscribe(
             group=name,
             concurrency=handler.concurrency,

@@ -13,9 +13,7 @@ QUIET = logging.getLogger("quiet")
 QUIET.addHandler(logging.NullHandler())
 QUIET.propagate = False
 
-TOO_OLD = "was not sent, because the worker is too old"
-"""In the error of a delayed event that a rolling update sends to an earlier worker."""
-ON_PURPOSE = re.compile(f"on purpose|OnPurpose|UnfinishedJob|{TOO_OLD}")
+ON_PURPOSE = re.compile("on purpose|OnPurpose|UnfinishedJob")
 """Warnings of failures that clients cause."""
 
 REMOTE = "remote-"

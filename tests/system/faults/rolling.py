@@ -30,18 +30,17 @@ SYNC_S = 120.0
 Step = tuple[str, str, Callable[[], object]]
 """What is replaced, its name, and the function that does it."""
 
-APPS = ("sdk-", "tasks-", "orders-", "streams-", "jobs-", "delayed-")
+APPS = ("sdk-", "tasks-", "orders-", "streams-", "jobs-", "delayed-", "reminders-", REMOTE)
 """Clients that import `redbroker`, so that they have a version."""
-NEED_NEW_WORKERS = ("remote-reminders-writes", "remote-reminders-transactions")
-"""They have today's version all the time. Workers up to 0.11 reject their delayed events."""
+REMOTE_QUEUES = ("remote-jobs-writes", "remote-delayed-writes", "remote-sdk-members")
 REMINDER_CLIENTS = (
     "reminders-writes",
     "reminders-transactions",
     "reminders-reads",
     "remote-reminders-reads",
-    *NEED_NEW_WORKERS,
+    "remote-reminders-writes",
+    "remote-reminders-transactions",
 )
-"""In a rolling update, only the reader through the workers begins with the earlier version."""
 CLIENTS = {
     "plain": (
         "confluent-writes",
@@ -74,34 +73,21 @@ CLIENTS = {
         "remote-sdk-transactions",
         "remote-sdk-chains",
     ),
-    "streams": ("orders-writes", "streams", "streams"),
-    "queues": ("jobs-writes", "delayed-writes", "confluent-members", "sdk-members", "sdk-members"),
+    "streams": ("orders-writes", "events-writes", "streams", "streams"),
+    "queues": ("jobs-writes", "delayed-writes", "confluent-members", "sdk-members", "sdk-members", *REMOTE_QUEUES),
     "reminders": REMINDER_CLIENTS,
 }
-REMOTE_QUEUES = ("remote-jobs-writes", "remote-delayed-writes", "remote-sdk-members")
-"""Workers of earlier versions lack the APIs for them."""
-PARTS = {"transactions": "engine/transactions", "streams": "streams", "queues": "engine/shares"}
-"""Folders of the package that the first version did not have. `events-writes` is missing, because f633b629 has wrong
-results for it: its timers depend on the order of arrival, and its joins can stop at a late record after a restart.
-"""
 
 
-def clients_of(version: Version, load: str) -> tuple[str, ...]:
-    """The clients of a load that this version can serve."""
-    loads = [load] if load in CLIENTS else CLIENTS
-    served = [each for each in loads if each not in PARTS or version.has(PARTS[each])]
-    if not served:
-        raise RuntimeError(f"version {version.name} has no {load}. Fix: choose another --load")
-    remote = REMOTE_QUEUES if "queues" in served and version.has("remote/queues") else ()
-    return (*(client for each in served for client in CLIENTS[each]), *remote)
+def clients_of(load: str) -> tuple[str, ...]:
+    """Return the clients of a load. For one that `CLIENTS` lacks, return all."""
+    if load in CLIENTS:
+        return CLIENTS[load]
+    return tuple(client for clients in CLIENTS.values() for client in clients)
 
 
-def has_version(client: str, version: Version) -> bool:
-    """Whether a client runs with the earlier version at first. If its SDK lacks `kafka://`, today's does that."""
-    if client.startswith(NEED_NEW_WORKERS):
-        return False
-    if client.startswith(REMOTE):
-        return version.has("remote")
+def has_version(client: str) -> bool:
+    """Return whether a client runs with the earlier version at first."""
     return f"{client}-".startswith(APPS)
 
 
@@ -116,7 +102,7 @@ def roll(nemesis: Nemesis, plan: Plan) -> None:
             yield "worker", worker.address, partial(worker.update, version)
 
     def apps(version: Version) -> Iterator[Step]:
-        for name in [name for name in world.clients if has_version(name, old)]:
+        for name in [name for name in world.clients if has_version(name)]:
             yield "app", name, partial(world.update_client, name, version)
 
     def servers() -> Iterator[Step]:

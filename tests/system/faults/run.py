@@ -25,7 +25,7 @@ from tests.system.faults.nemesis import FAULTS, MEMBER_FAULTS, STREAM_FAULTS, TW
 from tests.system.faults.place import BURIED, COPIES, JOBS, ORDERS, PAYMENTS, QUIET, RECEIPTS, REMINDERS, REMOTE, TASKS
 from tests.system.faults.queue_clients import MEMBERS, describe_queue, prepare
 from tests.system.faults.reminder_clients import wait_for_reminders
-from tests.system.faults.rolling import NEED_NEW_WORKERS, REMINDER_CLIENTS, REMOTE_QUEUES, has_version
+from tests.system.faults.rolling import REMINDER_CLIENTS, REMOTE_QUEUES, has_version
 from tests.system.faults.service_faults import SERVICE_FAULTS
 from tests.system.faults.services import (
     PROCESS_FAULTS,
@@ -241,9 +241,9 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
         asyncio.run(create(world.storage.url, names, TIERED if plan.tier else {}, spare=plan.spare))
         for kind in clients:
             topic = topic_of(kind)
-            own = version if has_version(kind, version) else TODAY
+            own = version if has_version(kind) else TODAY
             world.client(kind, topic, names[topic], plan.rate, late=topic == PAYMENTS, version=own)
-        work_begins(history, [kind for kind in clients if not (plan.released and kind in NEED_NEW_WORKERS)])
+        work_begins(history, clients)
         start_services(world, services, plan.rate, version)
         about = {"node_timeout_s": world.node_timeout_s, "server": server, "voters": world.voters}
         log.add("run", "ok", seed=plan.seed, service=plan.service, **about)
@@ -267,7 +267,6 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
         if plan.spare:
             nemesis.faults = {name: begin for name, begin in possible.items() if name not in TWO_COPIES}
         faults(nemesis, plan)
-        work_begins(history, [kind for kind in clients if kind in NEED_NEW_WORKERS])  # by now, they have met one
         codes = end_quietly(world, log, plan.quiet_s)
         if world.bucket is not None:
             requests = [each.partition(" ")[0] for each in world.bucket.requests if "/log/" in each]
@@ -276,9 +275,8 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
             log.add("bucket", "ok", copied=copied, read=read)
             logging.getLogger(__name__).info("%d objects were written to the bucket, and %d parts read", copied, read)
         if REMINDERS in names:
-            # Workers must append the last events by themselves. After a rollback, a reader on Redis has to.
-            url = world.storage.url if plan.released else f"kafka://{world.bootstrap}"
-            asyncio.run(wait_for_reminders(url, history, names[REMINDERS]))
+            # Workers must append the last events by themselves.
+            asyncio.run(wait_for_reminders(f"kafka://{world.bootstrap}", history, names[REMINDERS]))
         finish(world, history, names, plan.clients)
         describe_services(world.storage.url, history, services)
     verdict = check(read_history(history), plan.policy)
@@ -378,7 +376,7 @@ def finish(world: World, history: Path, topics: dict[str, int], clients: Sequenc
     log = History(history, "final")
     asyncio.run(read_all(world.storage.url, log, topics))
     if ORDERS in topics:
-        asyncio.run(compare_streams(world.storage.url, log, events="events-writes" in clients))
+        asyncio.run(compare_streams(world.storage.url, log))
     if JOBS in topics:
         asyncio.run(describe_jobs(world.storage.url, log))
     for client in ("confluent", "aiokafka", "sdk"):
@@ -399,11 +397,11 @@ async def read_all(storage: str, history: History, topics: dict[str, int]) -> No
                 await read_one(engine.log, topic, partition, history, committed=name in READ_COMMITTED)
 
 
-async def compare_streams(storage: str, history: History, *, events: bool) -> None:
+async def compare_streams(storage: str, history: History) -> None:
     """Let streams process what is left, and compare their outputs with their inputs."""
     await finish_streams(storage)
     async with Engine.open(Settings(storage_url=storage, replicas=1)) as engine:
-        await find_anomalies(engine, history, events=events)
+        await find_anomalies(engine, history)
 
 
 async def describe_jobs(storage: str, history: History) -> None:

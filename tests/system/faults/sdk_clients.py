@@ -12,7 +12,7 @@ from typing import Any
 from redbroker import Consumer, Producer, RebalanceListener, TopicPartition
 from redbroker.base.errors import KafkaError
 from tests.system.faults.history import payload, value_of
-from tests.system.faults.place import DELIVERY_S, IN_FLIGHT_MAX, RETRY_S, TOO_OLD, Place
+from tests.system.faults.place import DELIVERY_S, IN_FLIGHT_MAX, RETRY_S, Place
 
 OptionsOf = Callable[[str], dict[str, Any]]
 """Returns further arguments for the send of a value."""
@@ -30,8 +30,7 @@ async def sdk_writes(
         try:
             sent = await producer.send(place.topic, payload(value), key=key, partition=partition, **options_of(value))
         except KafkaError as error:
-            outcome = "fail" if TOO_OLD in str(error) else "info"
-            place.history.add("send", outcome, log=log, values=[value], error=str(error))
+            place.history.add("send", "info", log=log, values=[value], error=str(error))
         else:
             place.history.add("send", "ok", log=log, values=[value], offsets=[sent.offset])
 

@@ -131,11 +131,8 @@ async def finish_streams(storage: str) -> None:
         await until_settled(app, FINISH_S)
 
 
-async def find_anomalies(engine: Engine, history: History, *, events: bool = True) -> None:
-    """Compare the outputs with the orders, and with the `events`. Each anomaly becomes a line of the history.
-
-    A run with an earlier version has no events, and its recounts may be out of order.
-    """
+async def find_anomalies(engine: Engine, history: History) -> None:
+    """Compare the outputs with the orders, and with the events. Each anomaly becomes a line of the history."""
 
     def anomaly(name: str, example: str) -> None:
         history.add("anomaly", "ok", name=name, example=example)
@@ -152,7 +149,7 @@ async def find_anomalies(engine: Engine, history: History, *, events: bool = Tru
             anomaly(kind, f"{COPIES}:{partition}: {lost.total()} lost, {more.total()} too many of {len(expected)}")
 
     totals: dict[str, Counter[str]] = {}
-    for name in (COUNTS, WINDOWS, *[RECOUNTS] * events):
+    for name in (COUNTS, WINDOWS, RECOUNTS):
         values = defaultdict[str, list[int]](list)
         for key, record in keyed(await read(engine, name)):
             values[key].append(int(record.value or b""))
@@ -179,9 +176,8 @@ async def find_anomalies(engine: Engine, history: History, *, events: bool = Tru
         if finals[key] + late[key] != totals[WINDOWS][key]:
             anomaly("stream-miscount", f"{FINALS} of {key}: {finals[key]} + {late[key]} of {totals[WINDOWS][key]}")
     history.add("note", "info", name="streams", error=f"{keys.total()} orders, {len(finals)} finals, {len(late)} late")
-    if events:
-        async for example in wrong_results(engine):
-            anomaly("stream-wrong", example)
+    async for example in wrong_results(engine):
+        anomaly("stream-wrong", example)
 
 
 async def wrong_results(engine: Engine) -> AsyncIterator[str]:

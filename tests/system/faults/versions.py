@@ -1,4 +1,7 @@
-"""An earlier version of RedBroker from the git history, with an environment of its own in `build/versions`."""
+"""A version of RedBroker from the git history, 0.12.0 or later, in `build/versions`.
+
+It runs with today's Python and libraries, because today's tests are its clients.
+"""
 
 import subprocess
 import sys
@@ -8,16 +11,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = ROOT / "build" / "versions"
-MOVED_FOLDERS = {"remote": "client/remote", "remote/queues": "features/jobs/remote", "streams": "features/streams"}
 
 
 @dataclass(frozen=True)
 class Version:
-    """The files and the Python of one version."""
+    """The files of one version. A process has its package if it starts in `root` or in `clients`."""
 
     name: str
     root: Path
-    python: str
 
     @cached_property
     def clients(self) -> Path:
@@ -33,13 +34,8 @@ class Version:
                 link.symlink_to(target)
         return folder
 
-    def has(self, folder: str) -> bool:
-        """Whether it has this part of the package: in the folder of its first release, or in the present one."""
-        present_folder = MOVED_FOLDERS.get(folder, folder)
-        return any((self.root / "redbroker" / name).is_dir() for name in (folder, present_folder))
 
-
-TODAY = Version("today", ROOT, sys.executable)
+TODAY = Version("today", ROOT)
 
 
 def find_commit(commit: str) -> str:
@@ -54,21 +50,23 @@ def find_commit(commit: str) -> str:
 
 
 def released(commit: str) -> Version:
-    """A commit, installed as `make test` installs it. If something is missing, this program ends with what to do."""
+    """Unpack a commit, and compile its C code. If something is missing, this program ends with what to do."""
     name = find_commit(commit)
     root = VERSIONS / name
-    installed = root / ".venv" / ".test"
-    if not installed.exists():
+    compiled = root / f".compiled-{sys.implementation.cache_tag}"
+    if not compiled.exists():
         root.mkdir(parents=True, exist_ok=True)
         subprocess.run(["tar", "-x", "-C", str(root)], input=git("archive", name).stdout, check=True)
-        print(f"installing {name} into {root}", file=sys.stderr)
-        if subprocess.run(["sh", ".ci/venv", "test"], cwd=root).returncode:
+        print(f"compiling {name} in {root}", file=sys.stderr)
+        # The build leaves the compiled modules in the source tree. Its wheel is not used.
+        build = [str(ROOT / ".ci" / "uv"), "build", "--quiet", "--wheel", "--python", sys.executable]
+        if subprocess.run(build, cwd=root).returncode:
             sys.exit(
-                f"The packages of {name} could not be installed, see above. This needs a package index, once. Fix:"
-                " connect to the network, and try again"
+                f"{name} could not be built, see above. This needs a package index, once. Fix: connect to the network,"
+                " and try again"
             )
-        installed.touch()
-    return Version(name, root, str(root / ".venv" / "bin" / "python"))
+        compiled.touch()
+    return Version(name, root)
 
 
 def git(*words: str) -> subprocess.CompletedProcess[bytes]:

@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -113,8 +114,6 @@ class Worker:
         direct = f"direct=plaintext://127.0.0.1:{port}"
         behind_proxy = f"late=plaintext://127.0.0.1:{behind},advertise={self.late_address}"
         listeners = ("--listener", direct, "--listener", behind_proxy)
-        if not version.has("security"):  # the first version has one listener
-            listeners = ("--port", str(port))
         self.words = ("worker", "--storage", storage, *listeners)
         self.party = Party(port, (port, proxy))
         self.group = joined(network, self.party)
@@ -128,7 +127,7 @@ class Worker:
 
     def _started(self) -> Process:
         settings = {"group": self.group, "environment": self.environment, "listener": self.listener}
-        return Process(*self.words, cwd=self.version.root, python=self.version.python, **settings)
+        return Process(*self.words, cwd=self.version.root, **settings)
 
     def update(self, version: Version) -> None:
         """Stop it cleanly, and start another version."""
@@ -299,7 +298,7 @@ class World:
         group = joined(self._network, self.parties[name])
         version = self.versions[name]
         kind = name.rpartition("-")[0]
-        words = [version.python, "-m", "tests.system.faults.clients", kind, name, *map(str, self._words[name])]
+        words = [sys.executable, "-m", "tests.system.faults.clients", kind, name, *map(str, self._words[name])]
         self.clients[name] = subprocess.Popen(words, stdin=subprocess.PIPE, group=group, cwd=version.clients)
 
     def stop_clients(self, names: Sequence[str]) -> None:
@@ -452,7 +451,7 @@ def a_world(
             wait_until(storage.healthy, what="replica connects")
         world = World(storage, history, network, no_disks or disks)
         stack.callback(world.late.close)
-        environment = SHARE_SETTINGS if version.has("engine/shares") else {}
+        environment = SHARE_SETTINGS
         if tier:
             s3 = stack.enter_context(S3Server())
             world.bucket = stack.enter_context(BadBucket(s3))

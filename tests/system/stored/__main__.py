@@ -1,7 +1,8 @@
-"""Lets a released version write a fixture, with its own code and environment: COMMIT."""
+"""Lets a released version write a fixture, with its own code: COMMIT."""
 
 import shutil
 import subprocess
+import sys
 
 import typer
 
@@ -16,7 +17,7 @@ def main(commit: str) -> None:
     date = git("show", "--no-patch", by_minute, "--format=%cd", version.name).stdout.decode().strip()
     shutil.copytree(FIXTURES.parent, version.root / "tests" / "system" / "stored", dirs_exist_ok=True)
     archive = FIXTURES.absolute() / f"{date}-{version.name}.tar.xz"
-    words = [version.python, "-m", "tests.system.stored.fixture", archive]
+    words = [sys.executable, "-m", "tests.system.stored.fixture", archive]
     if subprocess.run(words, cwd=version.root).returncode:
         archive.unlink(missing_ok=True)
         raise SystemExit(f"{version.name} could not store its data, see above.")

@@ -6,13 +6,11 @@ Each service stores its effects in its own database. Nothing there is unique, so
 """
 
 import asyncio
-import inspect
 import json
 import logging
 import socket
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from functools import reduce
 from operator import or_
@@ -56,7 +54,6 @@ class Deployment:
     former_group: str | None
     fee_types: int
     driver: str
-    waits_for_fixes: bool
     has_bug: bool = False
 
 
@@ -91,12 +88,6 @@ def declare_fees(count: int) -> list[type]:
     return classes
 
 
-def keep_known(function: Callable[..., Any], **options: Any) -> dict[str, Any]:
-    """Return the options that are set and that this version has, so that an earlier release can run, too."""
-    parameters = inspect.signature(function).parameters
-    return {name: value for name, value in options.items() if name in parameters and value is not None}
-
-
 class Service:
     """What all four services declare."""
 
@@ -113,7 +104,7 @@ class Service:
             "parallel_by_key": 16,
             "retry": Retry(attempts=5),
             "dlq": f"{deployment.service}.dlq",
-            **keep_known(self.payments.subscribe, formerly=deployment.former_group),
+            "formerly": deployment.former_group,
         }
 
     def note_call(self, order: int, ctx: Context) -> None:
@@ -151,8 +142,7 @@ def run_orders(service: Service) -> None:
             changes.append(Change("charged", order, service.orders, service.fees[-1](order), key))
         await service.database.commit(changes)
 
-    if service.deployment.waits_for_fixes:
-        service.options["retry"] = Retry(attempts=None, keep_order=True)
+    service.options["retry"] = Retry(attempts=None, keep_order=True)
 
     @service.payments.subscribe(group=service.deployment.group, inbox=service.inbox, **service.options)
     @service.database.build_handler
@@ -196,7 +186,7 @@ def run_billing(service: Service) -> None:
 
 def run_shipping(service: Service) -> None:
     """Ship each paid order in a transaction of its own, and print its label in a job."""
-    labels = service.app.queue("labels", retry=Retry(**keep_known(Retry, outage_on=(CarrierError,))))
+    labels = service.app.queue("labels", retry=Retry(outage_on=(CarrierError,)))
 
     def call_carrier(order: int) -> None:
         if order in UNREACHABLE_ORDERS:
@@ -232,7 +222,7 @@ def run_shipping(service: Service) -> None:
 
 def run_mails(service: Service) -> None:
     """Write to each customer, through a mail server that can be away."""
-    service.options["retry"] = Retry(attempts=5, **keep_known(Retry, outage_on=(ConnectionError,)))
+    service.options["retry"] = Retry(attempts=5, outage_on=(ConnectionError,))
 
     @service.payments.subscribe(group=service.deployment.group, inbox=service.inbox, **service.options)
     @service.database.build_handler
@@ -249,7 +239,7 @@ def run_mails(service: Service) -> None:
 def declare_stocktaking(app: RedBroker, history: History) -> Any:
     """Return the function of a job that must never run twice at once."""
 
-    @app.queue("stock", lock=STOCK_LOCK_S, **keep_known(app.queue, max_running=1)).function
+    @app.queue("stock", lock=STOCK_LOCK_S, max_running=1).function
     async def take_stock(number: int) -> None:
         history.add("stock", "invoke", number=number)
         await asyncio.sleep(STOCKTAKING_S)

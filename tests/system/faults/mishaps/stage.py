@@ -9,6 +9,7 @@ import itertools
 import json
 import math
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Collection, Mapping
@@ -23,7 +24,7 @@ from tests.support.postgres import Postgres
 from tests.support.servers import Server, free_port
 from tests.system.faults.history import History
 from tests.system.faults.mishaps import databases, shop
-from tests.system.faults.versions import TODAY, Version
+from tests.system.faults.versions import Version
 
 PROCESSES = {"orders": 1, "billing": 2, "shipping": 2, "mails": 1}
 ORDERS_PER_S = 10
@@ -165,7 +166,7 @@ class Stage:
 
     def run_command(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command of `redbroker` on Redis."""
-        command = [self._version.python, "-m", "redbroker", *words, "--storage", self.redis.url]
+        command = [sys.executable, "-m", "redbroker", *words, "--storage", self.redis.url]
         return subprocess.run(command, cwd=self._version.clients, capture_output=True, text=True, timeout=120)
 
     def read_effects(self) -> dict[str, list[int]]:
@@ -219,12 +220,11 @@ class Stage:
             former_group=None,
             fee_types=0,
             driver=self._drivers[service],
-            waits_for_fixes=self._version == TODAY,
         )
 
     def _spawn(self, name: str, module: str, *arguments: str) -> subprocess.Popen[bytes]:
         with (self.folder / f"{name}.log").open("a") as log:
-            command = [self._version.python, "-m", module, *arguments]
+            command = [sys.executable, "-m", module, *arguments]
             return subprocess.Popen(command, cwd=self._version.clients, stdout=log, stderr=log)
 
     def _place_orders(self) -> None:
