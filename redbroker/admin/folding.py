@@ -89,7 +89,7 @@ def _add_retries(row: LagRow, retry_rows: Sequence[LagRow]) -> FoldedLagRow:
         "lag_s": max(part["lag_s"] or 0.0 for part in parts),
         "due": sum(map(get_due, parts)),
         "due_s": max(map(get_due_s, parts)),
-        "done": sum(part.get("done") or 0 for part in parts),
-        "not_due": next(filter(None, (part.get("not_due") for part in parts)), None),
+        "done": sum(part["done"] or 0 for part in parts),
+        "not_due": next(filter(None, (part["not_due"] for part in parts)), None),
         "in_retries": in_retries,
     }

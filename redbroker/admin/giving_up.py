@@ -52,8 +52,6 @@ async def load_key_snapshot(cluster: Cluster, group: str) -> GroupSnapshot:
             f"{group} is a queue or share group, which has no waiting keys. Fix: `{run_command}` tries the retrying"
             " jobs of a queue now, and `redbroker queue cancel` drops a job.",
         )
-    if "waiting_keys" not in snapshot:
-        raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This needs Redis, or workers of this version.")
     return snapshot
 
 
@@ -93,7 +91,7 @@ def _list_keys_of_owner(snapshot: GroupSnapshot, topic: str, partition: int, off
 
 def find_waiting_key(snapshot: GroupSnapshot, topic: str, partition: int, offset: int) -> WaitingKeyRow | None:
     """Return the listed key that waits for this record, or None."""
-    for row in snapshot.get("waiting_keys", []):
+    for row in snapshot["waiting_keys"]:
         if (row["topic"], row["partition"], row["offset"]) == (topic, partition, offset):
             return row
     return None

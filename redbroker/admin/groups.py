@@ -100,7 +100,7 @@ async def load_internal_topics(cluster: Cluster, name: str) -> list[str]:
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
     if report is None:
         return []
-    return [topic for topic in report.get("internal", ()) if cluster.get_topics().get(topic)]
+    return [topic for topic in report["internal"] if cluster.get_topics().get(topic)]
 
 
 async def select_partitions(
@@ -303,16 +303,8 @@ async def delete_groups(cluster: Cluster, names: Sequence[str], *, force: bool =
 async def load_skipped_metadata(
     cluster: Cluster, group: str, new_offsets: Mapping[TopicPartition, int]
 ) -> dict[TopicPartition, str]:
-    """Return the metadata that lets what a group has skipped go along with its offsets, in a seek or a rename.
-
-    It is empty if the workers are too old to report it.
-    """
-    try:
-        rows = await cluster.load_report(catalog.GROUP_SKIPPED, group)
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
-        return {}
+    """Return the metadata that lets what a group has skipped go along with its offsets, in a seek or a rename."""
+    rows = await cluster.load_report(catalog.GROUP_SKIPPED, group)
     metadata = {}
     for row in rows:
         partition = TopicPartition(row["topic"], row["partition"])

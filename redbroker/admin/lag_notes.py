@@ -28,9 +28,9 @@ def list_lag_notes(group: str, rows: Iterable[Mapping[str, Any]]) -> list[LagNot
     """Return a note for each topic with records that are not due. `rows` are the group's lags or partitions."""
     counts = Counter[tuple[str, str]]()
     for row in rows:
-        if row["lag"] and row.get("done"):
+        if row["lag"] and row["done"]:
             counts[row["topic"], "done"] += row["done"]
-        if get_unfinished(row) and row.get("not_due") in REASONS:
+        if get_unfinished(row) and row["not_due"] in REASONS:
             counts[row["topic"], row["not_due"]] += get_unfinished(row) - row["due"]
     notes = []
     for (topic, reason), count in counts.items():

@@ -6,7 +6,7 @@ from uuid import uuid4
 
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.backoff import Backoff
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.errors import UsageError
 from redbroker.client.remote.brokers import raise_if_error
 from redbroker.engine.log.dead_letter_states import store_letter_states
 from redbroker.engine.log.offset_ranges import LEASE_MS, take_resend_lease
@@ -100,15 +100,10 @@ class PortLetterCloser:
     async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
         """Store that the dead letters at these (partition, offset) were dismissed.
 
-        Raises `UsageError` if the lease was lost, or if the worker is too old.
+        Raises `UsageError` if the lease was lost.
         """
         structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
-        try:
-            other_lease_ms = await self._request_marking("mark_dismissed", letters=structs)
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                raise
-            raise UsageError("this worker cannot dismiss dead letters; fix: update it, or use --storage") from None
+        other_lease_ms = await self._request_marking("mark_dismissed", letters=structs)
         if other_lease_ms:
             raise UsageError(f"another process changes dead letters of {self.topic.name} now; fix: repeat this later")
 

@@ -35,7 +35,7 @@ async def dismiss_problem(
     engine = cluster.engine
     facts = await load_service_facts(engine)
     service_map = await load_service_map(engine, ReportRequest(), facts._replace(dismissals={}))
-    all_problems = service_map.get("problems", [])
+    all_problems = service_map["problems"]
     problems = [problem for problem in all_problems if problem["id"] == problem_id]
     if shown is not None:
         problems = [problem for problem in problems if shown.covers(problem, always=always)]

@@ -7,10 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, TypedDict
 
 from redbroker.engine.health.findings import Finding
-from redbroker.engine.metadata.features import FOLLOWS_RULES
 from redbroker.engine.metadata.own_rules import Values, format_set_command
 from redbroker.settings.config import DEFAULTS
-from redbroker.settings.kafka_configs.tables import CLUSTER_RULE_CONFIGS, RULES
+from redbroker.settings.kafka_configs.tables import RULES
 from redbroker.settings.kafka_configs.values import format_config_value
 
 if TYPE_CHECKING:
@@ -84,37 +83,21 @@ def format_process_names(processes: Sequence[str]) -> str:
     return f"{names} and {other_count} more" if other_count > 0 else names
 
 
-def list_older_workers(engine: Engine) -> list[str]:
-    """Return the addresses of the live workers that are too old to use the settings that the cluster stores."""
-    workers = engine.workers.live()
-    return [f"{worker.host}:{worker.port}" for worker in workers if FOLLOWS_RULES not in dict(worker.features)]
-
-
 def check_rules(engine: Engine, own_settings: Values) -> Iterator[Finding]:
     """Find processes whose settings disagree with the rules of the cluster, or with each other.
 
     A rule is a setting that the cluster can store as a broker config, so that all processes use the same value.
     `own_settings` is config -> value -> the processes that have this value among their own settings.
 
-    If the cluster stores no value, but all workers have the same setting, the finding has the level "advice". Earlier
-    releases recommended this setup, so `doctor --strict` must still accept it.
+    If the cluster stores no value, but all workers have the same setting, the finding has the level "advice". That
+    setup works, so `doctor --strict` accepts it.
     """
     stored = engine.topics.configs.broker
-    older_addresses = list_older_workers(engine)
-    if older_addresses and stored.keys() & CLUSTER_RULE_CONFIGS.keys():
-        yield Finding(
-            level="note",
-            server=format_process_names(older_addresses),
-            sentence="this worker has an older version that does not use the rules of the cluster",
-            loses="it uses its own settings, for example for the retention of offsets",
-            fix="update it",
-        )
-    addresses = {f"{worker.host}:{worker.port}" for worker in engine.workers.live()}
-    current_workers = {f"worker {address}" for address in addresses.difference(older_addresses)}
+    workers = {f"worker {worker.host}:{worker.port}" for worker in engine.workers.live()}
     for setting, config in RULES.items():
         processes_by_value = own_settings.get(config, {})
         has_one_value = len(processes_by_value) == 1
-        workers_without_setting = current_workers.difference(*processes_by_value.values())
+        workers_without_setting = workers.difference(*processes_by_value.values())
         for value, processes in processes_by_value.items():
             if config not in stored:
                 yield Finding(

@@ -35,14 +35,14 @@ def list_processes(members: Iterable[MemberRow]) -> list[Process]:
     members_by_process: dict[tuple[str, str], list[MemberRow]] = {}
     unnamed = []
     for member in members:
-        service = member.get("service")
-        process = member.get("process")
+        service = member["service"]
+        process = member["process"]
         if service is None or process is None:
             unnamed.append(Process(service=None, name=None, members=[member]))
         else:
             members_by_process.setdefault((service, process), []).append(member)
     named = []
     for service, process in sorted(members_by_process):
-        own_members = sorted(members_by_process[service, process], key=lambda member: member.get("handler") or "")
+        own_members = sorted(members_by_process[service, process], key=lambda member: member["handler"] or "")
         named.append(Process(service, process, own_members))
     return named + unnamed

@@ -106,7 +106,7 @@ def _replace_default_copies(configs: Iterable[ConfigDescription], copies_descrip
 
 
 async def load_delayed_events(cluster: Cluster, name: str) -> list[DelayedEventsRow]:
-    """Return what waits for its time in each partition of a topic, or nothing if the broker knows no such events."""
+    """Return what waits for its time in each partition of a topic. On Apache Kafka, nothing does."""
     try:
         return await cluster.load_report(catalog.TOPIC_DELAYED_EVENTS, name)
     except KafkaError as error:

@@ -3,7 +3,6 @@
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import catalog
-from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -12,12 +11,7 @@ if TYPE_CHECKING:
 
 async def load_visible_renames(cluster: Cluster) -> list[Rename]:
     """Return the renames of the groups that the caller sees. `new` is empty if the caller does not see that group."""
-    try:
-        renames = await cluster.load_report(catalog.ALL_GROUPS_RENAMES)
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
-        return []  # workers of 0.8 know no renames
+    renames = await cluster.load_report(catalog.ALL_GROUPS_RENAMES)
     caller = cluster.caller
     return [
         {**rename, "new": rename["new"] if caller.sees_group(rename["new"]) else ""}

@@ -2,7 +2,7 @@
 
 During an update, old and new processes change the same values. So each class that is stored as JSON has `extra`:
 
-    stored ─► from_json: extra=later_fields(stored, known names) ─► to_json: {…} | extra ─► stored
+    stored ─► from_json: extra=extract_unknown_fields(stored, known names) ─► to_json: {…} | extra ─► stored
 
 The rules for everyone who adds a field:
 

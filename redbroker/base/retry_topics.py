@@ -83,12 +83,12 @@ def build_retry_pattern(topic: str, group: str) -> str:
 def list_retry_stems(topic: str, group: str) -> set[str]:
     """Return all names that the retry topics of a topic and group can have, without the suffix `.retry-N`.
 
-    These are the name that begins with the topic, the one that begins with the group, and the `topic.group` that
-    earlier versions used. That last one is ambiguous (topic `a.b` with group `c`, or topic `a` with group `b.c`), so
+    These are the name that begins with the topic, the one that begins with the group, and the plain `topic.group`,
+    which stored topics can have. That one is ambiguous (topic `a.b` with group `c`, or topic `a` with group `b.c`), so
     several groups can share such a topic. Its consumers must therefore check each record's `History.group`.
     """
-    earlier_stems = [f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else []
-    return {_make_topic_first_stem(topic, group), _make_group_first_stem(topic, group), *earlier_stems}
+    plain_stems = [f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else []
+    return {_make_topic_first_stem(topic, group), _make_group_first_stem(topic, group), *plain_stems}
 
 
 def find_retry_topics(topics: Iterable[str], readers: Iterable[Reader]) -> dict[str, Reader]:

@@ -278,7 +278,7 @@ def parse_security_change(change: list[Any]) -> Line:
     `change` is `[author, table, field, value, time]`. If the command has changed more fields than it has noted, an
     entry `[author, number of omitted fields, time]` stands for the rest.
     """
-    padded_change = [*change, "", "", ""]  # older versions have fewer items, and newer ones may add more
+    padded_change: list[Any] = [*change, "", "", ""]  # a stored note can lack its last items, or have more
     author, table, field, value, noted_time = padded_change[:5]
     is_count_of_omitted_fields = isinstance(table, int)
     if is_count_of_omitted_fields:

@@ -10,16 +10,14 @@ class Session:
     """The client of a connection, from one login to the next. Each request keeps the session that it began with.
 
     `host` is the client's address, and `listener` the name of the listener that it has connected to.
-    `hidden_configs` has topics whose configs were denied to the client.
     """
 
-    __slots__ = ("hidden_configs", "host", "listener", "principal")
+    __slots__ = ("host", "listener", "principal")
 
     def __init__(self, host: str, principal: str = ANONYMOUS, listener: str = "") -> None:
         self.host = normalize_address(host)
         self.principal = principal
         self.listener = listener
-        self.hidden_configs: set[str] | None = None  # few clients need one
 
     @property
     def user_or_machine(self) -> str:

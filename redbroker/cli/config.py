@@ -30,7 +30,7 @@ from redbroker.cli.shared import (
 )
 from redbroker.engine.storage_url import format_storage_name
 from redbroker.settings.config import ENV_PREFIX, Settings, normalise_setting_name
-from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, CLUSTER_RULE_CONFIGS, RULES
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, RULES
 from redbroker.settings.kafka_configs.values import HIDDEN, build_static_configs, resolve_topic_defaults, without_units
 
 if TYPE_CHECKING:
@@ -187,7 +187,6 @@ async def _change_broker_configs(
     from redbroker.admin.config_files import parse_broker_configs, to_config_name
     from redbroker.admin.effects import describe_effects
     from redbroker.admin.over_redis import OverRedis
-    from redbroker.admin.rules import format_process_names, list_older_workers
 
     changes = parse_broker_configs(raw_changes)
     unset = [to_config_name(name) for name in unset]
@@ -204,12 +203,6 @@ async def _change_broker_configs(
         for name, topic in sorted(engine.topics.all().items()):
             print_warnings(await describe_effects(cluster, "configure", name, after=replace(topic, defaults=defaults)))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
-    # Workers of older versions take some configs from their own settings, and ignore the values in the cluster.
-    changed_rule_names = changes.keys() & CLUSTER_RULE_CONFIGS.keys()
-    older_workers = list_older_workers(engine) if changed_rule_names else []
-    if older_workers:
-        worker_names = format_process_names(older_workers)
-        print(f"warning: these workers use their own settings until you update them: {worker_names}", file=sys.stderr)
     return _hide_unknown_values(after)
 
 

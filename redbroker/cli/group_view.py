@@ -15,7 +15,7 @@ from redbroker.admin.reports.waiting_keys import format_next_attempt, format_pos
 from redbroker.admin.services import list_processes
 from redbroker.admin.wording import format_duration, format_ranges
 from redbroker.base.command_lines import format_command
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.folding import describe_folded
@@ -38,12 +38,9 @@ async def load_description(cluster: Cluster, name: str) -> GroupSnapshot:
     """Load the snapshot of a group, with its open dead letters. Raises GROUP_ID_NOT_FOUND."""
     group = await load_snapshot(cluster, name)
     try:
-        rows = await cluster.load_report(catalog.GROUP_DEAD_LETTERS, name)
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # workers up to 0.9 lack this report
-            group["open_dead_letters"] = None
-    else:
-        group["open_dead_letters"] = rows
+        group["open_dead_letters"] = await cluster.load_report(catalog.GROUP_DEAD_LETTERS, name)
+    except KafkaError:
+        group["open_dead_letters"] = None
     return group
 
 
@@ -94,12 +91,12 @@ def render(group: GroupSnapshot, history: Sequence[str] = (), *, is_folded: bool
     """Return the page of a group: a headline, what is wrong, partitions, members, and the changes in `history`."""
     from rich.console import Group as Lines
 
-    outages = map(describe_outage, group.get("outages", []))
+    outages = map(describe_outage, group["outages"])
     lines: list[RenderableType] = [format_headline(group), *outages, *_describe_dead_letters(group)]
     lines += map(format_lag_note, list_lag_notes(group["group"], group["partitions"]))
     lines += render_details(group, is_folded=is_folded)
     lines += _render_waiting_keys(group)
-    lines += _render_skipped(group["group"], group.get("skipped", []))
+    lines += _render_skipped(group["group"], group["skipped"])
     if history:
         lines += ["", *history]
     return Lines(*lines)
@@ -113,7 +110,7 @@ def render_details(group: GroupSnapshot, *, is_folded: bool = False) -> list[Ren
     """
     is_share_group = group["type"] == "share"
     lines: list[RenderableType] = []
-    if problem := group.get("problem"):
+    if problem := group["problem"]:
         lines.append(problem)
     extra_columns = BACKLOG_KEYS if is_share_group else ("member", "host")
     columns = ("topic", "partition", "committed", "end", "lag", "lag_s", *extra_columns)
@@ -130,7 +127,7 @@ def render_details(group: GroupSnapshot, *, is_folded: bool = False) -> list[Ren
     shown_members = {row["member"] for row in shown_rows}
     folded_members = {row["member"] for row in group["partitions"]} - shown_members
     for member in group["members"]:
-        if member.get("standby"):
+        if member["standby"]:
             lines.append(f"standby  {member['member']}  {member['host']}  {format_partitions(member['standby'])}")
         elif not member["partitions"]:
             lines.append(f"idle  {member['member']}  {member['host']}")
@@ -141,7 +138,7 @@ def render_details(group: GroupSnapshot, *, is_folded: bool = False) -> list[Ren
 
 def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
     """Return the number of waiting keys for each cause, the oldest keys of each, and how they go on."""
-    rows = group.get("waiting_keys", [])[:KEYS_SHOWN]
+    rows = group["waiting_keys"][:KEYS_SHOWN]
     if not rows:
         return []
     key_count = group["waiting_key_count"]
@@ -157,7 +154,7 @@ def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
         parts.append(f"{format_count(row['records'], 'record')} for {format_duration(row['duration_s'])}")
         if row["attempts"]:
             parts.append(format_count(row["attempts"], "failed attempt"))
-        if due_ms := row.get("due_ms"):
+        if due_ms := row["due_ms"]:
             parts.append(f"next {format_next_attempt(due_ms)}")
         error = "the key and the error need the permission Read on the topic" if row["error"] is None else row["error"]
         lines += [escape_controls("  " + "  ".join(parts)), f"    {error}"]
@@ -168,7 +165,7 @@ def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
     failing_rows = [row for row in rows if not row["is_outage"]]
     if not failing_rows:
         return lines
-    if any(row.get("due_ms") for row in failing_rows):
+    if any(row["due_ms"] for row in failing_rows):
         try_command = format_command("group try-now", group["group"], options=["--all"])
         lines += ["after a fix, you need not wait for the next attempts:", _render_command(try_command)]
     command = min(failing_rows, key=lambda row: row["cause_keys"])["command"]  # a frequent error needs a fix instead
@@ -263,7 +260,7 @@ def describe_changes(before: GroupSnapshot | None, now: GroupSnapshot) -> list[s
 
 def _format_service_note(member: MemberRow) -> str:
     """Return ` (billing, web-1:4711)`, or an empty string for a member without a label."""
-    if member.get("service") is None:
+    if member["service"] is None:
         return ""
     return f" ({member['service']}, {member['process']})"
 

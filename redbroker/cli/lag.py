@@ -82,7 +82,7 @@ def measure_behind(row: LagRow, column: Literal["lag", "lag_s"]) -> float:
 
     if column == "lag":
         return get_unfinished(row)
-    if row.get("done") and not row.get("not_due"):  # the oldest record of the lag may be done
+    if row["done"] and not row["not_due"]:  # the oldest record of the lag may be done
         return get_due_s(row)
     return row["lag_s"] or 0.0
 
@@ -120,7 +120,7 @@ def render(rows: Sequence[LagRow], columns: Sequence[str] = COLUMNS) -> Renderab
 
     if not rows:
         return "no groups yet: a consumer with a group.id creates one"
-    if any(row.get("done") for row in rows):  # then the lag is far from what is left to do
+    if any(row["done"] for row in rows):  # then the lag is far from what is left to do
         after_lag = columns.index("lag") + 1
         columns = (*columns[:after_lag], "due", *columns[after_lag:])
     table_rows = [select_columns({**row, "state": "renamed"} if "renamed_to" in row else row, columns) for row in rows]

@@ -49,7 +49,7 @@ def command(
         make_console().print(render_services(service_map))
     else:
         print(add_storage_name("no services yet: an app or a Kafka client appears soon after its start", settings))
-    if output is MapFormat.TEXT and service_map.get("problems"):
+    if output is MapFormat.TEXT and service_map["problems"]:
         print()
         print_problems(make_console(), service_map["problems"])
     if not service_map["services"] and settings.bootstrap_server is not None:

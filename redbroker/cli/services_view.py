@@ -42,13 +42,12 @@ def focus_on_service(service_map: ServiceMap, name: str) -> ServiceMap:
     ]
     shown_services = {name} | {link["service"] for link in links}
     shown_topics = {link["topic"] for link in links}
-    if "problems" in service_map:
-        service_map = {**service_map, "problems": select_for_service(service_map, name)}
     return {
         **service_map,
         "services": [service for service in service_map["services"] if service["name"] in shown_services],
         "topics": [topic for topic in service_map["topics"] if topic["name"] in shown_topics],
         "links": links,
+        "problems": select_for_service(service_map, name),
     }
 
 
@@ -88,17 +87,15 @@ def render_services(service_map: ServiceMap) -> RenderableType:
 
 def get_style(part: MapPart) -> str:
     """Return the colour of a part of the map, or an empty string."""
-    if "severity" not in part:  # from a worker up to 0.10
-        return "" if part["health"] in ("fine", "unknown") else STYLES["warning"]
     return STYLES.get(part["severity"], "")
 
 
 def describe_service(service: ServiceRow) -> str:
     """Say whether a service runs, and what it is if that is not an app of the SDK."""
     parts: list[str] = [service["state"]]
-    if service.get("problem") == "crash_loop":
+    if service["problem"] == "crash_loop":
         parts.append("keeps crashing")
-    elif service.get("problem") == "crashed" and service["state"] == "stopped":
+    elif service["problem"] == "crashed" and service["state"] == "stopped":
         parts.append("has crashed")
     if service["kind"] == "kafka":
         parts.append("Kafka client")
@@ -119,11 +116,11 @@ def describe_link(link: LinkRow) -> str:
         parts.append("no members")
     if link["outage"] is not None:
         parts.append(f"outage for {format_duration(link['outage']['duration_s'])} ({link['outage']['reason']})")
-    if keys := link.get("waiting_keys"):
+    if keys := link["waiting_keys"]:
         parts.append(f"{format_count(keys['count'], 'key')} failing for up to {format_duration(keys['duration_s'])}")
         if "due_ms" in keys:
             parts.append(f"next attempt {format_next_attempt(keys['due_ms'])}")
-        parts.append(f"{get_due(link):,} waiting" if "done" in link else f"at most {link['lag'] or 0:,} waiting")
+        parts.append(f"{get_due(link):,} waiting")
     elif link["lag"] and link["is_paused"]:
         parts.append(f"{link['lag']:,} waiting for up to {format_duration(link['lag_s'] or 0)}")
     elif link["lag"]:

@@ -133,7 +133,7 @@ def settle(
 ) -> None:
     """Deliver or delete the delayed events of a topic that are kept back, because their outcome is unknown.
 
-    That can happen if version 0.11 or earlier has ended their transaction. `topic describe` counts them.
+    That can happen if their transaction has ended without a note of its outcome. `topic describe` counts them.
     """
     commits = outcome is Outcome.COMMIT
 

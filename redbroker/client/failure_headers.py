@@ -150,7 +150,7 @@ def build_rerun_headers(headers: Headers, origin: History, group: str, now_ms: i
     """Return the headers of a record that runs again for one group: its own ones, and those of a retry that is due."""
     rerun_headers = {
         "rerun": secrets.token_hex(RERUN_ID_LENGTH // 2),
-        "attempt": "1",  # for services of 0.8, which do not know `rerun`: with 0, they would ignore the origin
+        "attempt": "1",  # with 0, `parse_history` would ignore the origin
         "group": group,
         "origin": format_origin(origin),
         "due-ms": str(now_ms),

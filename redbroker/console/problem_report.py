@@ -51,7 +51,7 @@ class ProblemReport(NamedTuple):
     @property
     def problems(self) -> list[Problem]:
         """All problems, the worst first."""
-        return self.service_map.get("problems", [])
+        return self.service_map["problems"]
 
     def find_worst(self, subject: str, name: str) -> Problem | None:
         """Return the worst pressing problem of a Redis server, a worker or a topic."""
@@ -140,7 +140,7 @@ async def _read_within[T](wait_s: float, reading: Awaitable[T]) -> T | None:
 
 def get_tone(subject: Problem | MapPart | None) -> str:
     """Return the CSS class with the colour of a problem, or of a part of the map. It is empty if nothing presses."""
-    severity = subject.get("severity") if subject else None
+    severity = subject["severity"] if subject else None
     return TONES.get(severity, "") if severity else ""
 
 
@@ -153,7 +153,7 @@ def rank_part(part: MapPart) -> tuple[int, int]:
     """Return a key that sorts the parts of the map as their problems are sorted. Those without one come last."""
     severities = (*get_args(Severity), None)
     kinds = (*get_args(Kind), None)
-    return severities.index(part.get("severity")), kinds.index(part.get("problem"))
+    return severities.index(part["severity"]), kinds.index(part["problem"])
 
 
 def build_problem_url(problem: Problem) -> str:

@@ -15,7 +15,18 @@ OWN_TOPICS = ("uploads.retry-1", "orders.retry-1", "orders.deleted.retry-1", "or
 
 
 def build_row(group: str, topic: str | None, lag: int) -> LagRow:
-    return {"group": group, "state": "Stable", "topic": topic, "lag": lag, "lag_s": float(lag), "error": None}
+    return {
+        "group": group,
+        "state": "Stable",
+        "topic": topic,
+        "lag": lag,
+        "lag_s": float(lag),
+        "error": None,
+        "due": lag,
+        "due_s": float(lag),
+        "not_due": None,
+        "done": 0,
+    }
 
 
 @pytest.mark.parametrize("seed", range(30))

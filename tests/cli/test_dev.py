@@ -57,7 +57,7 @@ def test_a_copy_may_be_killed_and_nothing_is_left_at_the_end(tmp_path: Path) -> 
     finally:
         dev.running.kill()  # so it can stop none of the others
         dev.running.wait()
-    (folder / "password").unlink()  # as in a folder of an earlier version
+    (folder / "password").unlink()  # a stored folder can lack it
     again, new, url = start()
     try:
         assert not any(map(is_running, copies))

@@ -106,7 +106,9 @@ def test_describe_folds_a_pipe_only_on_request() -> None:
 def test_folding_hides_no_problem_and_no_member(capsys: pytest.CaptureFixture[str]) -> None:
     group = as_json("group", "describe", "billing")
     orders, _, unused, _ = group["partitions"]
-    group["members"] = [{"member": "m1", "client": "c", "host": "web", "partitions": 2}]
+    group["members"] = [
+        {"member": "m1", "client": "c", "host": "web", "partitions": 2, "standby": {}, "service": None, "process": None}
+    ]
     unused["member"] = "m1"
 
     def describe_with_second_partition(**changes: object) -> str:

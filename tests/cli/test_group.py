@@ -334,13 +334,13 @@ def snapshot(**changed: Any) -> dict[str, Any]:
         "lag": 1_500,
         "lag_s": 3_725.0,
         "partitions": [row],
-        "members": [{"member": "a", "host": "h", "partitions": 1}],
+        "members": [{"member": "a", "host": "h", "partitions": 1, "service": None}],
         **changed,
     }
 
 
 def test_changes_between_two_snapshots_are_listed() -> None:
-    members = [{"member": "b", "host": "x", "partitions": 1}]
+    members = [{"member": "b", "host": "x", "partitions": 1, "service": None}]
     later = snapshot(
         epoch=2, coordinator="h:2", members=members, partitions=[{"topic": "t", "partition": 0, "member": "b"}]
     )

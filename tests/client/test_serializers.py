@@ -174,7 +174,7 @@ def test_a_model_is_encoded_with_aliases_and_computed_fields() -> None:
     assert JSON.decode(make_serializer(Loose).encode(Loose(userId=7))) == {"userId": 7, "perDay": {}, "doubleId": 14}
     encode, decode = make_serializer(Visit)
     assert JSON.decode(encode(Visit(userId=7))) == {"userId": 7, "perDay": {}}
-    assert decode(b'{"user_id": 7}') == Visit(userId=7)  # earlier versions encoded names, not aliases
+    assert decode(b'{"user_id": 7}') == Visit(userId=7)  # a stored value can have names, not aliases
 
 
 @pytest.mark.parametrize(

@@ -44,12 +44,18 @@ def writes(service: str, topic: str, records_per_s: float | None = 12.0) -> Link
         "direction": "writes",
         "records_per_s": records_per_s,
         "health": "fine",
+        "problem": None,
+        "severity": None,
         "group": None,
         "members": None,
         "lag": None,
+        "due": None,
+        "done": None,
         "lag_s": None,
+        "due_s": None,
         "is_paused": False,
         "outage": None,
+        "waiting_keys": None,
         "open_dead_letters": 0,
         "dead_letter_topic": None,
         "error": None,
@@ -60,6 +66,7 @@ def reads(service: str, topic: str, records_per_s: float | None = 12.0, **change
     """Return the link of a service that reads, with a group of its name."""
     link: Any = writes(service, topic, records_per_s)
     link |= {"direction": "reads", "group": service, "members": 1, "lag": 0, "lag_s": 0.0, **changes}
+    link |= {"due": link["lag"], "due_s": link["lag_s"], "done": 0, **changes}
     if not link["members"]:
         link["records_per_s"] = 0.0
     link["health"] = assess_link(link)
@@ -79,18 +86,29 @@ def build_report(links: list[LinkRow], queues: tuple[str, ...] = ()) -> ServiceM
                 "kind": "sdk",
                 "state": "running" if runs else "stopped",
                 "health": find_worst(link["health"] for link in own_links),
+                "problem": None,
+                "severity": None,
                 "processes": [{"name": "host:1", "last_seen_ms": 0}] if runs else [],
                 "last_seen_ms": 0,
                 "outboxes": [],
             }
         )
-    topics: list[TopicRow] = []
-    for name in sorted({link["topic"] for link in links}):
-        topics.append({"name": name, "kind": "topic", "folded": [], "open_dead_letters": 0, "health": "fine"})
-        if name in queues:
-            topics[-1]["kind"] = "queue"
+    topics: list[TopicRow] = [
+        {
+            "name": name,
+            "kind": "queue" if name in queues else "topic",
+            "folded": [],
+            "open_dead_letters": 0,
+            "health": "fine",
+            "problem": None,
+            "severity": None,
+        }
+        for name in sorted({link["topic"] for link in links})
+    ]
     links = sorted(links, key=lambda link: (link["service"], link["direction"], link["topic"]))
-    return add_problems({"services": services, "topics": topics, "links": links, "unreadable_groups": []})
+    return add_problems(
+        {"services": services, "topics": topics, "links": links, "unreadable_groups": [], "problems": []}
+    )
 
 
 def add_problems(report: ServiceMap) -> ServiceMap:
@@ -126,6 +144,7 @@ def build_company() -> ServiceMap:
     """Return 30 services with 200 topics, and one problem of each kind."""
     chance = random.Random(1)
     outage = {"function": "book", "since_ms": 0, "duration_s": 90.0, "reason": "no database", "members": ["m"]}
+    outage |= {"holds_partition": False, "is_one_key": False, "others_succeed": False}
     problems: dict[tuple[str, str], dict[str, Any]] = {
         ("search", "catalog.created"): {"lag": 48_200, "lag_s": 754.0},
         ("ledger", "billing.created"): {"lag": 310, "lag_s": 90.0, "outage": outage},

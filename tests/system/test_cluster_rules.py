@@ -181,11 +181,3 @@ async def test_entries_of_killed_processes_expire_and_unknown_ones_are_skipped(e
     assert await engine.own_rules.read() == {}
     engine.own_rules.publish("worker")
     await until(lambda: sorted(valkey.command("HKEYS", "rb:{meta}:own_rules")) == [b"later", b"worker"])
-
-
-async def test_a_worker_of_an_older_version_is_reported(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.engine.metadata.workers.PUBLISHED_LEVELS", ())
-    await engine.workers.refresh()
-    assert "does not use the rules" not in (await run("doctor")).out
-    assert "until you update them: 127.0.0.1:19092" in (await run("cluster config --set num.partitions=3")).err
-    assert "127.0.0.1:19092: this worker has an older version that does not use the rules" in (await run("doctor")).out

@@ -94,17 +94,3 @@ async def test_configs_are_read_once_they_are_allowed(valkey: Server, tmp_path: 
         await allow(worker, Operation.DESCRIBE_CONFIGS, ResourceType.TOPIC, PatternType.LITERAL, "b.items")
         await until(lambda: topics.all()["b.items"].configs.get("retention.ms") == "12345678")
         assert count_denied(worker) == 0
-
-
-async def test_an_earlier_sdk_is_audited_once_for_each_topic_that_it_may_see(valkey: Server, tmp_path: Path) -> None:
-    async with team(valkey, tmp_path) as (worker, settings), Connection(**settings) as connection:
-        await worker.engine.topics.create("b.secret", 1)
-        engine: Any = connection.engine
-        for name, denials in (("b.items", 1), ("b.requests", 1), ("b.secret", 3)):
-            before = count_denied(worker)
-            resource = {"resource_type": 2, "resource_name": name, "configuration_keys": None}
-            for _ in range(3):
-                [result] = (await engine.brokers.ask("describe_configs", resources=[resource])).results
-                assert "DescribeConfigs" in result.error_message
-                assert not result.configs
-            assert count_denied(worker) - before == denials

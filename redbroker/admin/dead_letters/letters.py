@@ -12,7 +12,7 @@ from redbroker.admin.records.nearest import read_nearest_record
 from redbroker.admin.records.reader import Reader
 from redbroker.admin.reports import catalog
 from redbroker.base.error_text import parse_error_location
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.client.failure_headers import HEADER_PREFIX, History, parse_history
@@ -208,13 +208,7 @@ async def read_dead_letters(
 
 async def load_letter_states(cluster: Cluster, topic: Topic) -> list[DeadLetterStates]:
     """Return for each partition which of its dead letters are open, resent or dismissed."""
-    try:
-        rows = await cluster.load_report(catalog.TOPIC_MARKS, topic.name)
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
-        # A worker of 0.8 only knows which dead letters are closed.
-        rows = [[closed, ""] for closed in await cluster.load_report(catalog.TOPIC_RESENT, topic.name)]
+    rows = await cluster.load_report(catalog.TOPIC_MARKS, topic.name)
     return [DeadLetterStates(OffsetRanges(closed), OffsetRanges(dismissed)) for closed, dismissed in rows]
 
 

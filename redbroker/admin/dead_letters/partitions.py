@@ -51,7 +51,7 @@ def _find_partition_of_part(part: DeadLetter, topic: Topic) -> int | None:
     named = bytes(dict(part.record.headers).get(RESUME_PARTITION_HEADER) or b"")
     if named.isdigit() and len(named) < 10 and int(named) < topic.partitions:
         return int(named)
-    # A dead letter of 0.8 does not name the partition.
+    # A dead letter without that header has only its key to go by.
     return _hash_as_internal_topics_do(part.record.key, topic) if part.record.key else None
 
 

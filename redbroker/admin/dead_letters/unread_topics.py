@@ -59,4 +59,4 @@ class UnreadTopics:
             if error.code not in (*PERMISSION_ERRORS, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION):
                 raise
             return False
-        return bool(readers) and not any(reader.get("is_in_topology", True) for reader in readers)
+        return bool(readers) and not any(reader["is_in_topology"] for reader in readers)

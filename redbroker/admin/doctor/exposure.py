@@ -150,21 +150,13 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
 
 
 def check_workers(workers: Iterable[Worker]) -> Iterable[Finding]:
-    """Find workers of a version without security, and security settings that differ between workers.
+    """Find security settings that differ between workers.
 
     Differences matter because a client can connect to any worker, and so to the least strict one.
     """
     addresses_by_setting: dict[str, dict[str, list[str]]] = {}  # setting -> value -> workers
     for worker in workers:
         address = f"{worker.host}:{worker.port}"
-        if not worker.settings:  # only versions with security publish their security settings
-            yield Finding(
-                level="note",
-                server=address,
-                sentence="this worker has an older version without logins, ACLs and quotas",
-                loses="each client that can connect to it may do everything",
-                fix="update it",
-            )
         for setting, value in worker.settings:
             addresses_by_value = addresses_by_setting.setdefault(setting, {})
             addresses_by_value.setdefault(value, []).append(address)

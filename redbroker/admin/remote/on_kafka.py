@@ -90,7 +90,7 @@ class OnKafka(ThroughEngine):
             return None
         offsets = await self._load_offsets(group)
         rows = [(topic, partition, offset) for (topic, partition), offset in offsets.items()]
-        return {"share": group.type == "share", "offsets": rows}
+        return {"share": group.type == "share", "offsets": rows, "internal": []}
 
     async def _build_partial_snapshot(self, name: str) -> dict[str, object] | None:
         """Return those keys of a `GroupSnapshot` that the admin client reads, or None if the group does not exist."""

@@ -66,19 +66,15 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
     ) -> None:
         """Ask the worker whether the user has a permission, and raise its error if not.
 
-        Apache Kafka and workers up to 0.8 cannot be asked, so they only refuse the change itself. Kafka's "authorized
-        operations" are no substitute: they lack Delete on the cluster, and a denial would not be in the audit log.
+        Apache Kafka cannot be asked, so it only refuses the change itself. Its "authorized operations" are no
+        substitute: they lack Delete on the cluster, and a denial would not be in the audit log.
         """
         if not self.connection.brokers.are_workers:
             return
         options = {"permission": permission.name}
         if or_on_cluster is not None:
             options["or_on_cluster"] = or_on_cluster.name
-        try:
-            await self.connection.load_report(catalog.PERMISSION, name, **options)
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                raise
+        await self.connection.load_report(catalog.PERMISSION, name, **options)
 
     async def list_applications(self) -> Collection[str]:
         """Return no ids: only Redis lists stream applications."""

@@ -159,7 +159,7 @@ class RetryMover:
         return position is not None and position.is_done(record.offset, record.key)
 
     def _is_of_old_group(self, record: Record) -> bool:
-        """Return whether the old group would handle a record. In earlier versions, groups could share a retry topic."""
+        """Return whether the old group would handle a record. Groups can share a retry topic named `topic.group`."""
         group = bytes(dict(record.headers).get(GROUP_HEADER) or b"")
         return group in (b"", self._old.encode(errors="replace"))
 

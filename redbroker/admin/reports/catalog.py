@@ -50,7 +50,7 @@ TOPIC_MARKS: Report[list[list[str]]] = Report("topic.marks")
 """For each partition, the offsets of the closed and of the dismissed dead letters, in the format of `OffsetRanges`."""
 TOPIC_PARTITIONS: Report[list[PartitionState]] = Report("topic.partitions")
 TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
-"""The offsets of the closed dead letters of each partition. Commands and workers of 0.8 lack `TOPIC_MARKS`."""
+"""The offsets of the closed dead letters of each partition."""
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
 ALL_TOPICS_DELAYED_EVENTS: Report[DelayedMatches] = Report("topics.delayed_events")
 """The delayed events that contain one of the option `needles`."""

@@ -23,10 +23,11 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
 
 KAFKA_CLIENT = "it is a Kafka client, which declares no types"
-NO_APP = "it or its worker has RedBroker 0.11.0 or older, or it uses a Producer or Consumer without an app"
+NO_APP = "it uses a Producer or Consumer without an app"
 NOT_YET = "it has not stored its types yet"
-NOT_STORED = "its types are not stored: they are too large, Redis has been full, or its worker has RedBroker 0.11.0"
+NOT_STORED = "its types are not stored: they are too large, or Redis has been full"
 NEVER_DECLARED = "no app has declared its types: it is a Kafka client, has RedBroker 0.11.0 or older, or has not run"
+"""Workers send this sentence, and services and commands compare it. So each release must have the same words."""
 NO_TOPIC = "it does not declare the topic"
 UNREADABLE = "the group cannot be read now"
 HAS_SENT = "it has sent"

@@ -40,8 +40,8 @@ class GroupOffsets(TypedDict):
     """Whether it is a share group."""
     offsets: list[tuple[str, int, int]]
     """The topic, the partition and the offset. In a response of a worker, each is a list."""
-    internal: NotRequired[list[str]]
-    """The repartition topics and changelogs of a streams group. Workers before 0.6 do not send it."""
+    internal: list[str]
+    """The repartition topics and changelogs of a streams group."""
 
 
 class GroupPartitionRow(TypedDict):
@@ -57,12 +57,11 @@ class GroupPartitionRow(TypedDict):
     """The number of records from the committed offset, or the log start, to the high watermark."""
     lag_s: float
     """The age of the oldest of these records (`redbroker/engine/groups/lag.py`)."""
-    # As in a `LagRow`. Workers up to 0.10 do not send these keys:
-    due: NotRequired[int]
-    due_s: NotRequired[float]
-    not_due: NotRequired[NotDue | None]
-    done: NotRequired[int]
-    """As in a `LagRow`. Workers up to 0.11 do not send it."""
+    # As in a `LagRow`:
+    due: int
+    due_s: float
+    not_due: NotDue | None
+    done: int
     # The member that owns the partition, if any:
     member: str | None
     client: str | None
@@ -85,15 +84,15 @@ class MemberRow(TypedDict):
     """The number of partitions in `assigned`."""
     assigned: dict[str, list[int]]
     """Its partitions by topic. In a streams group, these are the partitions of its active tasks."""
-    standby: NotRequired[dict[str, list[int]]]
-    """The partitions of its standby tasks; empty unless it is a streams group. Workers before 0.6 do not send it."""
+    standby: dict[str, list[int]]
+    """The partitions of its standby tasks; empty unless it is a streams group."""
     running: int | None
     """The number of records that it has locked; None unless it is a share group."""
-    # From its label, or None if it has none. Workers up to 0.8 do not send these keys:
-    service: NotRequired[str | None]
-    process: NotRequired[str | None]
+    # From its label, or None if it has none:
+    service: str | None
+    process: str | None
     """`host:pid`, as the member reports them."""
-    handler: NotRequired[str | None]
+    handler: str | None
     """The names of its functions, or `streams`."""
 
 
@@ -108,15 +107,15 @@ class GroupSnapshot(TypedDict):
     coordinator: str | None
     lag: int
     lag_s: float
-    problem: NotRequired[str | None]
-    """Why a streams group gets no tasks; None for other groups. Workers before 0.6 do not send it."""
-    skipped: NotRequired[list[SkippedRow]]
-    """The events for whose types the group had no handler. Workers up to 0.9 do not send it."""
-    outages: NotRequired[list[OutageRow]]
-    """What its members wait for now. Workers up to 0.9 do not send it."""
-    waiting_keys: NotRequired[list[WaitingKeyRow]]
-    """The oldest ones of each cause. Workers up to 0.10 send neither these nor their number."""
-    waiting_key_count: NotRequired[int]
+    problem: str | None
+    """Why a streams group gets no tasks; None for other groups."""
+    skipped: list[SkippedRow]
+    """The events for whose types the group had no handler."""
+    outages: list[OutageRow]
+    """What its members wait for now."""
+    waiting_keys: list[WaitingKeyRow]
+    """The oldest ones of each cause."""
+    waiting_key_count: int
     open_dead_letters: NotRequired[list[DeadLetterRow] | None]
     """Only `redbroker group describe` adds it, because that reads other topics. None if they cannot be read."""
     partitions: list[GroupPartitionRow]

@@ -24,14 +24,14 @@ class LagRow(TypedDict):
     lag_s: float | None
     """The age of the oldest of these records."""
     error: str | None
-    due: NotRequired[int | None]
-    """Those of the records that wait for the group now. Workers up to 0.10 send neither this nor the next two."""
-    due_s: NotRequired[float | None]
+    due: int | None
+    """Those of the records that wait for the group now."""
+    due_s: float | None
     """How long the oldest due record has waited."""
-    not_due: NotRequired[NotDue | None]
+    not_due: NotDue | None
     """Why others are not due (`redbroker/engine/groups/due.py`)."""
-    done: NotRequired[int | None]
-    """Those of the records that the group has finished while an earlier one waits. Workers up to 0.11 omit it."""
+    done: int | None
+    """Those of the records that the group has finished while an earlier one waits."""
     renamed_to: NotRequired[str]
     """The group that continues the work in this topic. It is empty if the reader may not see that group."""
 
@@ -95,18 +95,18 @@ def index_own_lags(name: str, group_lag: GroupLag) -> dict[str, LagRow]:
 
 
 def get_due(row: LagRow) -> int:
-    """Return the number of due records. In the row of an earlier worker, all are."""
-    return row.get("due", row["lag"]) or 0
+    """Return the number of due records. It is 0 if the lag is unknown."""
+    return row["due"] or 0
 
 
 def get_unfinished(row: Mapping[str, Any]) -> int:
     """Return the lag of a topic, a partition or a link without the records that are done."""
-    return int((row["lag"] or 0) - (row.get("done") or 0))
+    return int((row["lag"] or 0) - (row["done"] or 0))
 
 
 def get_due_s(row: LagRow) -> float:
     """Return how long the oldest due record has waited."""
-    return row.get("due_s", row["lag_s"]) or 0.0
+    return row["due_s"] or 0.0
 
 
 def drop_hidden_topics(group_lag: GroupLag, request: ReportRequest) -> GroupLag:

@@ -2,7 +2,7 @@
 
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, NotRequired, TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.engine.reports.outage_reports import ReportedOutage, load_outages
 from redbroker.engine.rules.reconciliation import get_label
@@ -24,9 +24,9 @@ class OutageRow(TypedDict):
     members: list[str]
     holds_partition: bool
     """Whether all events of an event group wait, to keep the order of the only partition of their topic."""
-    is_one_key: NotRequired[bool]
-    """Whether the messages of only one key have failed. Workers up to 0.11 send neither this nor the next."""
-    others_succeed: NotRequired[bool]
+    is_one_key: bool
+    """Whether the messages of only one key have failed."""
+    others_succeed: bool
     """Whether most calls of the function succeed in each of these processes."""
 
 

@@ -30,7 +30,7 @@ async def load_problems(engine: Engine, survey: LogSurvey) -> list[Problem]:
             lags = await engine.lags.read(names, survey=survey)
             facts, dead_letters = await load_work(engine, dict(zip(names, lags, strict=True)), survey)
             storage = await update_storage_state(engine, storage)
-    return build_service_map(facts, dead_letters, ReportRequest(), storage).get("problems", [])
+    return build_service_map(facts, dead_letters, ReportRequest(), storage)["problems"]
 
 
 async def load_work(

@@ -76,11 +76,11 @@ class ProgressRow(TypedDict):
     records: list[ShareRecordRow]
     """The requested records, if it is a share group."""
     now_ms: NotRequired[int]
-    """When `records` were loaded. Workers up to 0.9 do not send it."""
+    """When `records` were loaded, if it is a share group."""
     ledgers: NotRequired[list[LedgerRow]]
-    """The events that a consumer group has skipped in the topic. Workers up to 0.9 do not send it."""
+    """The events that a consumer group has skipped in the topic."""
     done: NotRequired[list[DoneRow]]
-    """What is done after `commits`. Workers up to 0.10 send neither this nor the waiting keys."""
+    """What a consumer group has done after `commits`. A share group has neither this nor waiting keys."""
     waiting_keys: NotRequired[list[WaitingKeyRow]]
     internal_topics: NotRequired[list[str]]
     """Those of a stream application that the reader may see, if the request has the option `times`."""

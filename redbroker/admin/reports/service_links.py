@@ -99,7 +99,7 @@ def _find_reading_links(
         lag = sum(row["lag"] or 0 for row in lag_rows)
         due = sum(map(get_due, lag_rows))
         if not member_ids_by_service:
-            is_left = any(row.get("not_due") == "left" for row in lag_rows)
+            is_left = any(row["not_due"] == "left" for row in lag_rows)
             if group.members and not due and (is_left or not lag):
                 continue
             last_service = group.last_services.get(topic) or reported.last_readers.get((name, topic)) or name
@@ -122,7 +122,7 @@ def _find_reading_links(
             else:
                 link["lag"] = lag
                 link["due"] = due
-                link["done"] = sum(row.get("done") or 0 for row in lag_rows)
+                link["done"] = sum(row["done"] or 0 for row in lag_rows)
                 link["due_s"] = max(map(get_due_s, lag_rows))
                 link["lag_s"] = max(row["lag_s"] or 0.0 for row in lag_rows) if group.is_paused else link["due_s"]
                 if lag and group.type == "share":
@@ -149,6 +149,8 @@ def _build_link(key: LinkKey, records_per_s: float | None) -> LinkRow:
         "direction": "reads" if key.group else "writes",
         "records_per_s": None if records_per_s is None else round(records_per_s, 2),
         "health": "fine",
+        "problem": None,
+        "severity": None,
         "group": key.group or None,
         "members": None,
         "lag": None,

@@ -11,13 +11,13 @@ Health = Literal["stopped", "outage", "lags", "dead_letters", "unknown", "fine"]
 
 
 class MapPart(TypedDict):
-    """How a part of the map is. Workers up to 0.10 send only `health`."""
+    """How a part of the map is."""
 
     health: Health
     """Whether work waits in it, even if that is dismissed. A service or topic is as its worst link or outbox."""
-    problem: NotRequired[Kind | None]
+    problem: Kind | None
     """The kind of its worst problem that needs a person."""
-    severity: NotRequired[Severity | None]
+    severity: Severity | None
     """That of this problem, which decides its colour."""
 
 
@@ -35,11 +35,11 @@ class LinkRow(MapPart):
     """The living members of this service that read the topic."""
     lag: int | None
     """Of the whole group, as in `redbroker lag`. In a queue, it includes the jobs that run or wait for a retry."""
-    due: NotRequired[int | None]
-    """Those of them that wait for the group now. Workers up to 0.10 do not send it."""
-    done: NotRequired[int | None]
-    """Those of them that the group has finished while an earlier one waits. Workers up to 0.11 do not send it."""
-    due_s: NotRequired[float | None]
+    due: int | None
+    """Those of them that wait for the group now."""
+    done: int | None
+    """Those of them that the group has finished while an earlier one waits."""
+    due_s: float | None
     """How long the oldest due record has waited."""
     oldest_job_s: NotRequired[float]
     """In a queue with unfinished jobs: the age of the oldest, whether it is due or not."""
@@ -48,8 +48,7 @@ class LinkRow(MapPart):
     is_paused: bool
     outage: OutageRow | None
     """The oldest outage that these members wait for."""
-    waiting_keys: NotRequired[WaitingKeysSummary | None]
-    """Workers up to 0.10 do not send it."""
+    waiting_keys: WaitingKeysSummary | None
     open_dead_letters: int
     dead_letter_topic: str | None
     error: str | None
@@ -112,5 +111,5 @@ class ServiceMap(TypedDict):
     links: list[LinkRow]
     unreadable_groups: list[str]
     """The groups whose links are missing, because Redis has not returned them."""
-    problems: NotRequired[list[Problem]]
-    """The worst first. Workers up to 0.10 do not send it."""
+    problems: list[Problem]
+    """The worst first."""

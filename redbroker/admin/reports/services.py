@@ -76,6 +76,7 @@ def build_service_map(
         "topics": _build_topic_rows(facts, owner_topics, links, known_letters),
         "links": links,
         "unreadable_groups": sorted(facts.unreadable_groups),
+        "problems": [],
     }
     storage_problems = [] if storage is None else find_storage_problems(storage, request)
     problems = list_problems(storage_problems, facts, service_map, dead_letters)
@@ -89,7 +90,7 @@ def _drop_past_services(facts: ServiceFacts, service_map: ServiceMap) -> Service
     names |= {link["service"] for link in service_map["links"] if link["lag"]}
     for service in service_map["services"]:
         has_events = any(outbox["waiting"] or outbox["outage_s"] for outbox in service["outboxes"])
-        if service["state"] == "running" or service.get("problem") or has_events:
+        if service["state"] == "running" or service["problem"] or has_events:
             names.add(service["name"])
     return {
         **service_map,
@@ -135,6 +136,8 @@ def _build_service_row(
         "kind": kind,
         "state": "running" if members or running else "stopped",
         "health": find_worst([*(link["health"] for link in links), *(outbox["health"] for outbox in outboxes)]),
+        "problem": None,
+        "severity": None,
         "processes": [{"name": process, "last_seen_ms": ms} for process, ms in sorted(seen_ms_by_process.items())],
         "last_seen_ms": facts.now_ms if members else last_report_ms,
         "outboxes": outboxes,
@@ -163,6 +166,8 @@ def _build_outbox_rows(facts: ServiceFacts, reports: Sequence[SeenReport]) -> li
             "has_relay": has_relay,
             "seen_ms": seen.time_ms,
             "health": "fine",
+            "problem": None,
+            "severity": None,
         }
         row["health"] = assess_outbox(row)
         rows.append(row)
@@ -178,7 +183,15 @@ def _build_topic_rows(
     rows: dict[str, TopicRow] = {}
     for name in sorted(facts.topics - owner_topics.keys()):
         kind: Literal["topic", "queue"] = "queue" if name in facts.queues else "topic"
-        rows[name] = {"name": name, "kind": kind, "folded": [], "open_dead_letters": 0, "health": "fine"}
+        rows[name] = {
+            "name": name,
+            "kind": kind,
+            "folded": [],
+            "open_dead_letters": 0,
+            "health": "fine",
+            "problem": None,
+            "severity": None,
+        }
     for name, owner in sorted(owner_topics.items()):
         rows[owner]["folded"].append(name)
     for letters in dead_letters:

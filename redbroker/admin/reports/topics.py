@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, NotRequired, TypedDict, final
+from typing import TYPE_CHECKING, TypedDict, final
 
 from redbroker.admin import wiring
 from redbroker.admin.applications import load_descriptions
@@ -73,8 +73,8 @@ class TopicReader(TypedDict):
     """None if the reader of the report may not see the application."""
     has_state: bool
     """Whether it has stores for the partitions of this topic."""
-    is_in_topology: NotRequired[bool]
-    """False if only an earlier topology has read this topic. Workers up to 0.8 do not send it."""
+    is_in_topology: bool
+    """False if only an earlier topology has read this topic."""
 
 
 async def load_bounds(engine: Engine, request: ReportRequest) -> list[BoundsRow | BoundsErrorRow]:

@@ -52,8 +52,8 @@ class WaitingKeyRow(TypedDict):
     """When it first failed in the process that has it now."""
     duration_s: float
     attempts: int
-    due_ms: NotRequired[int | None]
-    """When its next attempt comes. None in an outage, or if its process is older. Older workers omit it."""
+    due_ms: int | None
+    """When its next attempt comes. None in an outage, or if no running process reports it."""
     records: int
     """The failed record, and those that wait behind it."""
     member: str

@@ -9,7 +9,7 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.trace.batches import iter_candidates
 from redbroker.admin.trace.query import Matcher
 from redbroker.admin.trace.record_kinds import classify_record
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.log import StoredBatch
 
@@ -39,12 +39,7 @@ async def find_delayed_events(
     matcher = Matcher(query)
     needles = ",".join(needle.hex() for needle in matcher.needles)
     keys = ",".join(key.hex() for key in matcher.likely_keys)
-    try:
-        report = await cluster.load_report(catalog.ALL_TOPICS_DELAYED_EVENTS, needles=needles, keys=keys)
-    except KafkaError as error:
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
-        return DelayedCopies([], [])  # workers up to 0.11 know no delayed events
+    report = await cluster.load_report(catalog.ALL_TOPICS_DELAYED_EVENTS, needles=needles, keys=keys)
     return await collect_copies(cluster, report, matcher, ends, may_read)
 
 

@@ -32,7 +32,7 @@ async def load_waiting_outboxes(cluster: Cluster) -> list[WaitingOutbox]:
     """Return the outboxes that are behind, as far as the caller may see them. After an error, there are none."""
     try:
         return find_waiting_outboxes(await cluster.load_report(catalog.ALL_SERVICES))
-    except KafkaError:  # a worker up to 0.9, or a fault that the search reports itself
+    except KafkaError:  # the search reports such a fault itself
         return []
 
 

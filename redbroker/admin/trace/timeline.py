@@ -16,7 +16,7 @@ from redbroker.admin.trace.outcomes import (
     decide_without_progress,
 )
 from redbroker.admin.trace.record_kinds import classify_record
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.engine.metadata.configs import queue_of
 
 if TYPE_CHECKING:
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from redbroker.admin.trace.record_kinds import Copy, Original
     from redbroker.admin.trace.search import Search
 
-OLD_WORKER_NOTE = "The worker is too old to say what became of these records. Fix: update it."
 HIDDEN_TOPICS_NOTE = (
     "This shows only the topics and groups that you may see. A record whose dead letter is in another topic seems done."
 )
@@ -52,9 +51,7 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         appended_events = [copy for copy in events.copies if copy.position.offset >= 0]
         evidence = await load_evidence(cluster, copies + delayed.copies + appended_events, may_read, with_backlogs=True)
     except KafkaError as error:
-        note = OLD_WORKER_NOTE
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            note = f"The delayed jobs and events, and what became of these records, cannot be loaded: {error.message}"
+        note = f"The delayed jobs and events, and what became of these records, cannot be loaded: {error.message}"
         lines = [Line(copy.position, copy.record, copy.position, copy.record.timestamp) for copy in copies]
         return Timeline(sorted(lines, key=_rank_by_time), [note], is_complete=False)
     lines = build_lines(evidence, cluster.caller.sees_group)

@@ -14,7 +14,6 @@ from redbroker.base.types import check_group_id
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
-from redbroker.broker.requests.groups import require_group_type
 from redbroker.broker.requests.topic_lookup import check_partition, find_topics
 from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.engine.metadata.topic import Topic
@@ -59,7 +58,6 @@ PartitionResult = API.response.struct("responses.partitions")
 @API
 async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
     """Set the start offsets of a share group in all partitions that exist, and return the error of each partition."""
-    require_group_type(ctx, "share")
     check_group_id(request.group_id)
     response = Response()
     offsets: dict[tuple[Topic, int], int] = {}

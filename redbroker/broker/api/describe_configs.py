@@ -19,11 +19,9 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message, refresh_topics
 from redbroker.broker.requests.config_resources import (
     DESCRIBE_PERMISSIONS,
-    ConfigResourceType,
     describe_resource,
     require_config_permission,
 )
-from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigDescription, ConfigType
 
 API = api(
@@ -67,8 +65,6 @@ ConfigEntry = API.response.struct("results.configs")
 Synonym = API.response.struct("results.configs.synonyms")
 SECRET_TYPES = (ConfigType.PASSWORD, ConfigType.UNKNOWN)
 """Types whose values are not returned. An unknown config may be a password."""
-HIDDEN_CONFIGS_MAX = 1_000
-"""A session remembers so many topics whose configs were denied."""
 
 
 @API
@@ -106,36 +102,12 @@ def build_resource_result(
 ) -> Any:
     """Return the result of one resource: its configs in `keys` (all if that is None), or its error."""
     try:
-        if resource_type == ConfigResourceType.TOPIC:
-            require_topic_permission(ctx, name)
-        else:
-            require_config_permission(ctx, DESCRIBE_PERMISSIONS, resource_type, name)
+        require_config_permission(ctx, DESCRIBE_PERMISSIONS, resource_type, name)
         configs = describe_resource(resource_type, name, ctx)
     except KafkaError as error:
         return build_error_result(resource_type, name, error)
     entries = [build_config_entry(config, request) for config in configs if keys is None or config.name in keys]
     return Result(error_message=None, resource_type=resource_type, resource_name=name, configs=entries)
-
-
-def require_topic_permission(ctx: RequestContext, name: str) -> None:
-    """Raise KafkaError if the client may not read the configs of a topic.
-
-    If it may see the topic, only the first denial in its session is audited. SDKs up to 0.9 ask every few seconds for
-    the configs of each topic that they use, and do well without them.
-    """
-    session = ctx.session
-    hidden_configs = session.hidden_configs or set()
-    permission = Permission.DESCRIBE_CONFIGS_TOPIC
-    if name in hidden_configs and not ctx.allows(permission, name, quiet=True):
-        raise KafkaError(permission.error_code, permission.format_missing(session.principal, name))
-    try:
-        ctx.require(permission, name)
-    except KafkaError:
-        is_visible = ctx.engine.topics.get(name) and ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True)
-        if is_visible and len(hidden_configs) < HIDDEN_CONFIGS_MAX:
-            hidden_configs.add(name)
-            session.hidden_configs = hidden_configs
-        raise
 
 
 def build_config_entry(config: ConfigDescription, request: Any) -> Any:

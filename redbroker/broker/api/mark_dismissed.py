@@ -10,7 +10,6 @@ from redbroker.broker.api import api, mark_resent
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.audit.resends import format_positions
 
-# This is no field of MarkResent, because a worker of 0.8 would ignore it, and mark the dead letters as resent.
 API = api(
     key=21_064,
     name="MarkDismissed",

@@ -5,7 +5,6 @@
 * The client creates the member id. It has at most 36 characters, as in Kafka.
 * The response contains the member's partitions if they changed, or if the request contains topics.
 * A group of another type with the same name is GROUP_ID_NOT_FOUND, even if it is empty.
-* Until all workers support share groups (the feature share.version), a join is UNSUPPORTED_VERSION.
 * For an unknown group, a heartbeat with an epoch above 0 is UNKNOWN_MEMBER_ID, so that clients join again. After
   Kafka's GROUP_ID_NOT_FOUND, they would give up.
 * `label` is RedBroker's own field: see engine/rules/member_label.py. Brokers that do not know its tag skip it.
@@ -19,7 +18,7 @@ from redbroker.base.types import check_group_id
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import build_assignment
-from redbroker.broker.requests.groups import parse_label, require_group_type
+from redbroker.broker.requests.groups import parse_label
 from redbroker.engine.rules.reconciliation import LEAVE
 from redbroker.engine.rules.share_group import JOIN, ShareHeartbeat
 from redbroker.security.permissions import Permission
@@ -72,8 +71,6 @@ async def share_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         ctx.require(Permission.DESCRIBE_TOPIC, name)
     if message := find_field_problem(request, ctx.settings):
         raise KafkaError(ErrorCode.INVALID_REQUEST, message)
-    if request.member_epoch == JOIN:
-        require_group_type(ctx, "share")
     topic_names = request.subscribed_topic_names
     heartbeat = ShareHeartbeat(
         member_id=request.member_id,

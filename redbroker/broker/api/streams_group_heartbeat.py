@@ -16,7 +16,6 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api, create_topics
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import require_topics
-from redbroker.broker.requests.groups import require_group_type
 from redbroker.broker.requests.streams_groups import build_heartbeat_event, build_task_fields, parse_topology
 from redbroker.engine.rules.streams_groups.group import StreamsGroup
 from redbroker.engine.rules.streams_groups.heartbeat import StreamsResponse
@@ -184,7 +183,6 @@ async def check_join(group_id: str, topology: Topology, ctx: RequestContext) -> 
     If the group exists, the client must also be allowed to describe the topics of the topology that the group has now.
     A member that joins with an older topology gets tasks of the topology of the group.
     """
-    require_group_type(ctx, "streams")
     check_names(topology)
     for name in sorted(topology.all_topic_names):
         ctx.require(Permission.DESCRIBE_TOPIC, name)

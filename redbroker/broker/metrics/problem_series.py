@@ -130,7 +130,7 @@ class ProblemSeries:
         facts, dead_letters = await load_work(self._engine, group_lags, survey)
         if not facts.is_complete or not self._has_reports():
             return False
-        problems = build_service_map(facts, dead_letters, ReportRequest()).get("problems", [])
+        problems = build_service_map(facts, dead_letters, ReportRequest())["problems"]
         unread_groups = set(facts.unreadable_groups)
         for problem in problems:
             if problem["kind"] == "unknown":
@@ -154,7 +154,7 @@ class ProblemSeries:
             return b""
         problems = [*self._list_storage_problems(), *self._work_problems]
         if not self._has_reports() or time.monotonic() > self._known_until_s:
-            problems += build_service_map(NO_FACTS, None, ReportRequest()).get("problems", [])
+            problems += build_service_map(NO_FACTS, None, ReportRequest())["problems"]
         text = Text()
         write_problems(text, sort_problems(problems))
         if self._read_s is not None:

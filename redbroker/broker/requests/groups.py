@@ -61,17 +61,6 @@ def find_id_problem(request: Any) -> str | None:
     return None
 
 
-def require_group_type(ctx: RequestContext, group_type: str) -> None:
-    """Raise UNSUPPORTED_VERSION unless all live workers support this type of group ("share" or "streams").
-
-    Any worker may get the requests of a group, so a single worker of an older version prevents it.
-    """
-    feature_levels = dict(ctx.engine.workers.levels())
-    if not feature_levels[f"{group_type}.version"]:
-        message = f"A worker of an older version does not support {group_type} groups. Upgrade all workers first."
-        raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, message)
-
-
 async def wait_for_group[T](wait: Awaitable[T], ctx: RequestContext, group_id: str, member_id: str) -> T:
     """Await `wait`, the result of a member's JoinGroup or SyncGroup, and return it.
 

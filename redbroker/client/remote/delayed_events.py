@@ -41,7 +41,9 @@ class RemoteDelayedEvents:
         timeout_ms: int,
         transaction: tuple[str, ProducerEpoch] | None = None,
     ) -> None:
-        """Send uncompressed events to the leader of their partition. Raises UNSUPPORTED_VERSION if it lacks the API."""
+        """Send uncompressed events to the leader of their partition. Raises UNSUPPORTED_VERSION on Apache Kafka."""
+        if reason := self.find_missing_support(topic.name):
+            raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, reason)
         partition_fields = {
             "sender": sender,
             "number": number,
@@ -70,19 +72,14 @@ class RemoteDelayedEvents:
             timeout_ms=min(timeout_ms, INT32_MAX),
             **transaction_fields,
         )
-        if not isinstance(result, KafkaError):
-            return
-        if result.code is ErrorCode.UNSUPPORTED_VERSION:
-            raise KafkaError(result.code, self._explain_missing_api(topic.name))
-        raise result
+        if isinstance(result, KafkaError):
+            raise result
 
     def find_missing_support(self, topic: str) -> str | None:
         """Return why a delayed event for this topic would be refused, or None if the brokers have the API."""
-        return None if self._leaders.brokers.has_api("produce_delayed") else self._explain_missing_api(topic)
-
-    def _explain_missing_api(self, topic: str) -> str:
-        if self._leaders.brokers.are_workers:
-            reason = "the worker is too old for them. Fix: update the workers, or connect to Redis"
-        else:
-            reason = "Apache Kafka has none. Fix: connect to RedBroker's workers or to Redis"
-        return f"A delayed event (delay=, at=) for {topic} was not sent, because {reason}"
+        if self._leaders.brokers.has_api("produce_delayed"):
+            return None
+        return (
+            f"A delayed event (delay=, at=) for {topic} was not sent, because Apache Kafka has none. Fix: connect to"
+            " RedBroker's workers or to Redis"
+        )

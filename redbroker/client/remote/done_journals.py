@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class RemoteDoneJournals:
-    """It implements `ClientDoneJournals`. Unless it `is_supported`, each call raises UNSUPPORTED_VERSION."""
+    """It implements `ClientDoneJournals`. On Apache Kafka, each call raises UNSUPPORTED_VERSION."""
 
     def __init__(self, brokers: Brokers) -> None:
         self._brokers = brokers

@@ -144,20 +144,18 @@ class RemoteEngine:
         return not self.leaders.is_failing
 
     async def load_renames(self) -> list[Rename]:
-        """Return which groups were renamed, as far as this login may know. Kafka and workers of 0.8 know none."""
+        """Return which groups were renamed, as far as this login may know. Apache Kafka knows none."""
         if not self.brokers.are_workers:
             return []
         response = await self.brokers.ask("report", report="groups.renames", name="")
-        if response.error_code == ErrorCode.UNSUPPORTED_VERSION:
-            return []
         if response.error_code:
             raise KafkaError(ErrorCode(response.error_code), response.error_message or "")
         renames: list[Rename] = orjson.loads(response.json)
         return renames
 
     async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None:
-        """Store reports for operators, by name. Kafka and workers of 0.9 store nothing. Raises KafkaError."""
-        if not self.brokers.has_api("store_activity"):
+        """Store reports for operators, by name. Apache Kafka stores nothing. Raises KafkaError."""
+        if not self.brokers.are_workers:
             return
         response = await self.brokers.ask(
             "store_activity",
@@ -171,10 +169,10 @@ class RemoteEngine:
     async def store_declarations(
         self, manifest: Manifest, sent_topics: Sequence[str], shapes: Sequence[bytes]
     ) -> list[str]:
-        """Store the types of an app, and return the hashes of missing shapes. Workers of 0.11 store nothing."""
+        """Store the types of an app, and return the hashes of missing shapes. Apache Kafka stores nothing."""
         from redbroker.engine.reports.declarations import encode_manifest  # a short script never needs it
 
-        if not self.brokers.has_api("store_declarations"):
+        if not self.brokers.are_workers:
             return []
         response = await self.brokers.ask(
             "store_declarations",
@@ -187,8 +185,8 @@ class RemoteEngine:
         return list(response.missing_shapes)
 
     async def store_service_report(self, report_id: str, report: ServiceReport) -> None:
-        """Store what this process writes and reads. Kafka and workers of 0.9 store nothing. Raises KafkaError."""
-        if self.brokers.has_api("store_service_report"):
+        """Store what this process writes and reads. Apache Kafka stores nothing. Raises KafkaError."""
+        if self.brokers.are_workers:
             response = await self.brokers.ask("store_service_report", report_id=report_id, text=encode_report(report))
             self.brokers.check(response)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import TaskSet
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.client.remote.brokers import RESPONSE_S, is_lost, raise_if_error
 from redbroker.client.remote.connection import BrokerConnection
 from redbroker.engine.groups.presence import LAST_CALLS_S
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class RemotePresenceLink:
-    """Implements `PresenceLink` with the API CheckPresence. With Apache Kafka and older workers, no one is present."""
+    """Implements `PresenceLink` with the API CheckPresence. With Apache Kafka, no one is present."""
 
     def __init__(self, brokers: Brokers) -> None:
         self._brokers = brokers
@@ -63,7 +63,7 @@ class RemotePresenceLink:
             await self._ask(group_id=group, member_id=member_id, suspect_ids=[], gone_ids=[], leaves=True)
 
     async def _ask(self, **fields: Any) -> Any:
-        """Send a request, and return its response. If the worker is gone or too old, the next one goes to another.
+        """Send a request, and return its response. If the worker is gone, the next one goes to another.
 
         A worker that only loses the connection is tried again first. It stores that the members are absent, so they
         have no time for one that may be out of reach.
@@ -76,11 +76,9 @@ class RemotePresenceLink:
             response = await connection.ask("check_presence", RESPONSE_S, fields)
         except KafkaError as error:
             is_gone = is_lost(error) and not was_open
-            if connection is self._connection and (is_gone or error.code is ErrorCode.UNSUPPORTED_VERSION):
+            if is_gone and connection is self._connection:
                 self._failure_count += 1
                 self._connection = None
-                if connection.channel is not None:
-                    connection.channel.close()
             raise
         if connection.channel is not None:
             connection.channel.on_closed = self._report_loss

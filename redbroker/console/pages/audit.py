@@ -25,7 +25,6 @@ from redbroker.console.pages.audit_events import (
 )
 from redbroker.console.rendering import render_page
 from redbroker.engine.audit.stored_audit import DROPPED, Line, Part
-from redbroker.engine.metadata.features import STORES_AUDIT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -170,7 +169,6 @@ async def show_audit_log(request: Request) -> Response:
         newest=selected[0].time_ms if selected else "",
         forbidden=audit_log.forbidden,
         begins={part: time_ms for part, time_ms in audit_log.begins.items() if time_ms > first_ms},
-        older_workers=[str(worker) for worker in engine.workers.live() if STORES_AUDIT not in dict(worker.features)],
         problem=engine.stored_audit.problem,
     )
 

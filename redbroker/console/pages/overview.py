@@ -47,7 +47,7 @@ async def show_overview(request: Request) -> Response:
     problem_report = await load_problem_report(request)
     storage = problem_report.storage
     findings = await wait_for_findings(console, problem_report) if sees_cluster else []
-    lag_rows = [row for row in history.lag_rows if user.sees_lag(row) and row.get("not_due") != "renamed"]
+    lag_rows = [row for row in history.lag_rows if user.sees_lag(row) and row["not_due"] != "renamed"]
     has_hidden_lag = any(user.sees_group(row["group"]) and not user.sees_lag(row) for row in history.lag_rows)
     all_topics = list_busiest_topics(console, user)
     retry_topics = find_retry_topics([row["topic"] for row in all_topics], list_readers(lag_rows))

@@ -66,7 +66,7 @@ async def show_services(request: Request) -> Response:
         services=services,
         listed_services=listed_services,
         topics={topic["name"]: topic for topic in report["topics"]},
-        troubled_topics=sorted((topic for topic in report["topics"] if topic.get("problem")), key=rank_part),
+        troubled_topics=sorted((topic for topic in report["topics"] if topic["problem"]), key=rank_part),
         kind_counts=Counter(topic["kind"] for topic in report["topics"] if topic["name"] in linked_topics),
         unlinked_count=len(report["topics"]) - len(linked_topics),
         links=listing.select_page(listed_links),

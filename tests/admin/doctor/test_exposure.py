@@ -92,14 +92,11 @@ def test_workers_with_other_settings_are_named() -> None:
     protected = worker(4, "alice", listeners="public=sasl_plaintext://:9094")
     [differs] = check_workers([protected, protected, worker(1, "alice")])
     assert (differs.server, differs.sentence) == ("w:1", "acls is not the same as in the other workers")
-    [old] = check_workers([worker(1, "alice"), Worker(2, "old", 1)])
-    assert (old.server, old.fix) == ("old:1", "update it")
 
 
 def test_a_worker_registers_its_settings(valkey: Server) -> None:
     worker = Process("worker", "--storage", valkey.url, "--port", "0")
     try:
-        assert "older version" not in command("doctor", "--storage", valkey.url).out
         [stored] = valkey.command("HVALS", "rb:{meta}:workers")
         cluster_id = valkey.command("GET", "rb:{meta}:cluster").decode()
         expected = {**hash_shared_settings(Settings(), load_checked_listeners(Settings())), "cluster id": cluster_id}

@@ -147,7 +147,7 @@ async def test_each_record_is_handled_as_without_a_rename(valkey: Server, seed: 
 
 
 async def store_retries(connection: Connection, groups: list[str]) -> None:
-    """Store a retry for each of these groups in the retry topic of `eu.old`, as earlier versions have named it."""
+    """Store a retry for each of these groups in the retry topic of `eu.old`, with the plain name `topic.group`."""
     for name in ("orders", "orders.eu.old.retry-1"):
         await connection.engine.topics.ensure(name, 1)
     await connection.engine.offsets.commit("eu.old", [Commit("orders", 0, 0)])

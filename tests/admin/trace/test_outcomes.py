@@ -120,7 +120,7 @@ async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
 async def test_a_dead_letter_behind_a_waiting_record_may_be_handled_again_unless_the_commit_notes_it(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, is_noted: bool
 ) -> None:
-    if not is_noted:  # as in 0.10
+    if not is_noted:
         monkeypatch.setattr("redbroker.app.handlers.done_notes.DoneNotes._may_write", lambda *_: False)
     errors = {"before": KeyError, "slow": ValueError, "behind": KeyError}
     successes = []

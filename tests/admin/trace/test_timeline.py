@@ -18,7 +18,7 @@ from redbroker.admin.trace.evidence import HIDDEN_FAILURES, NO_MEMBERS
 from redbroker.admin.trace.lines import Timeline
 from redbroker.admin.trace.query import Query
 from redbroker.admin.trace.search import Budget, open_search
-from redbroker.admin.trace.timeline import HIDDEN_TOPICS_NOTE, OLD_WORKER_NOTE, build_timeline
+from redbroker.admin.trace.timeline import HIDDEN_TOPICS_NOTE, build_timeline
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.engine.groups.offsets import Commit
 from redbroker.features.jobs.admin import queue_catalog, queues
@@ -298,13 +298,15 @@ async def test_a_job_is_found_by_its_arguments_also_when_only_its_dead_letter_is
 
 
 @virtual_time
-async def test_an_old_worker_gives_lines_without_states(connection: Connection) -> None:
-    class OldCluster(OverRedis):
+async def test_a_failed_report_gives_lines_without_states(connection: Connection) -> None:
+    class FailingCluster(OverRedis):
         async def load_report(self, *_: Any, **__: str) -> Any:
-            raise KafkaError(ErrorCode.UNSUPPORTED_VERSION)
+            raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "Redis is away.")
 
-    timeline = await trace(OldCluster(connection.engine), "7")
-    assert (list_states(timeline), timeline.notes) == ([{}, {}], [OLD_WORKER_NOTE])
+    timeline = await trace(FailingCluster(connection.engine), "7")
+    assert list_states(timeline) == [{}, {}]
+    [note] = timeline.notes
+    assert note.endswith("cannot be loaded: Redis is away.")
 
 
 @pytest.mark.slow

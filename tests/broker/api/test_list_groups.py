@@ -26,7 +26,7 @@ async def three_groups(worker: DirectWorker) -> None:
 async def test_every_worker_lists_every_group_for_our_commands(workers: list[DirectWorker], version: int) -> None:
     await three_groups(workers[0])
     for worker in workers:
-        worker.client_id = b"redbroker"  # also that of 0.7
+        worker.client_id = b"redbroker"
         response = await worker.send(API, version)
         assert response.error_code == 0
         assert [each.group_id for each in response.groups] == ["active", "idle", "simple"]

@@ -9,7 +9,6 @@ from redbroker.broker.api.list_groups import API as LIST
 from redbroker.broker.api.share_group_describe import API as DESCRIBE
 from redbroker.broker.api.share_group_heartbeat import API
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from tests.broker.api.calls import assigned
 from tests.support.worker import DirectWorker, only
@@ -61,16 +60,6 @@ async def test_new_partitions_come_with_the_next_heartbeat(workers: list[DirectW
 async def test_a_group_config_sets_the_heartbeat_interval(worker: DirectWorker) -> None:
     await worker.engine.topics.configs.change_group("g", {"share.heartbeat.interval.ms": "7000"})
     assert (await beat(worker, "a", 0, "jobs")).heartbeat_interval_ms == 7_000
-
-
-async def test_no_member_can_join_while_a_worker_of_an_older_version_runs(
-    worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    older = Worker(9, "old", 1, features=(("group.version", 1),))
-    monkeypatch.setattr(worker.engine.workers, "live", lambda: (older,))
-    response = await beat(worker, "a", 0, "jobs")
-    assert response.error_code == ErrorCode.UNSUPPORTED_VERSION
-    assert "Upgrade all workers first" in response.error_message
 
 
 async def test_describe_returns_members_and_assignments(worker: DirectWorker) -> None:

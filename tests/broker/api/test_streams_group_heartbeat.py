@@ -12,7 +12,6 @@ from redbroker.broker.api import streams_group_heartbeat
 from redbroker.broker.api.alter_client_quotas import API as ALTER_QUOTAS
 from redbroker.broker.api.streams_group_heartbeat import API
 from redbroker.broker.authorizer import Authorizer
-from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.engine.rules.streams_groups.internal_topics import Status
 from redbroker.security.permissions import Permission
 from tests.support.streams_groups import Changelog, Subtopology, Topology, joining
@@ -128,13 +127,3 @@ async def test_what_is_too_large_is_rejected(workers: list[DirectWorker]) -> Non
         response = await workers[0].send(API, 1, **fields)
         assert (response.error_code, bool(response.error_message)) == (code, True), response
         assert await workers[0].engine.groups.get("counts") is None, response
-
-
-async def test_no_member_can_join_while_a_worker_of_an_older_version_runs(
-    workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    older = Worker(9, "old", 1, features=(("group.version", 1), ("share.version", 2)))
-    monkeypatch.setattr(workers[0].engine.workers, "live", lambda: (older,))
-    response = await workers[0].send(API, 1, **joining(COUNT))
-    assert response.error_code == ErrorCode.UNSUPPORTED_VERSION
-    assert "Upgrade all workers first" in response.error_message

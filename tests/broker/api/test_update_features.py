@@ -34,7 +34,7 @@ async def test_only_the_finalized_level_is_accepted(worker: DirectWorker) -> Non
     assert "It has group.version, " in (await update(worker, "kraft.version", 1)).error_message
 
 
-async def test_an_upgrade_names_the_worker_of_an_older_version(
+async def test_an_upgrade_names_the_worker_that_lacks_the_level(
     workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     older = workers[1].engine.workers

@@ -1,40 +1,32 @@
 """A broker without delayed events refuses them at once, and gets nothing early."""
 
 from collections.abc import Iterator
-from typing import Any
 from uuid import uuid4
 
 import pytest
 
 from redbroker import Consumer, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api.produce_delayed import API
 from redbroker.client.errors import DeliveryError
-from redbroker.client.remote.channel import Channel
+from redbroker.client.remote import channel
 from tests.support.reading import values
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
 
-@pytest.fixture(params=["worker", pytest.param("kafka", marks=pytest.mark.matrix)])
-def old_broker(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, str]]:
-    """The URL of a broker that does not advertise the API, and what the error must say about it."""
+@pytest.fixture(params=["like kafka", pytest.param("kafka", marks=pytest.mark.matrix)])
+def url(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The URL of a broker that has only Kafka's APIs."""
     if request.param == "kafka":
-        yield f"kafka://{request.getfixturevalue('open_kafka')}", "Apache Kafka has none"
+        yield f"kafka://{request.getfixturevalue('open_kafka')}"
         return
-    load_api_versions = Channel.load_api_versions
-
-    async def load_without_the_api(channel: Channel, *arguments: Any) -> None:
-        await load_api_versions(channel, *arguments)
-        del channel.versions[API.key]
-
-    monkeypatch.setattr(Channel, "load_api_versions", load_without_the_api)
+    monkeypatch.setattr(channel, "CLIENT_ID", "another")  # so a worker lists only Kafka's APIs
     with Server() as storage, WorkerProcess(storage.url) as worker:
-        yield f"kafka://127.0.0.1:{worker.wait_ready()}", "update the workers"
+        yield f"kafka://127.0.0.1:{worker.wait_ready()}"
 
 
-async def test_a_broker_without_the_api_gets_no_event(old_broker: tuple[str, str]) -> None:
-    url, advice = old_broker
+async def test_a_broker_without_the_api_gets_no_event(url: str) -> None:
+    advice = "Apache Kafka has none"
     topic = uuid4().hex
     async with Producer(url, acks=0, partitioner=lambda topic, key, count: 0) as producer:
         with pytest.raises(DeliveryError, match=advice) as failure:

@@ -49,7 +49,7 @@ async def is_answered(link: RemotePresenceLink) -> bool:
 
 
 async def test_a_member_returns_to_its_worker_first_and_leaves_it_if_that_fails(port: int) -> None:
-    """That worker has just stored that the member is absent. Another one may be too old, or out of reach."""
+    """That worker has just stored that the member is absent. Another one may be out of reach."""
     with ClosingProxy(port) as proxy:
         link = RemotePresenceLink(FixedBrokers(proxy.port, free_port(), port))
         assert await is_answered(link)

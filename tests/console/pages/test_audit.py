@@ -193,18 +193,11 @@ def test_a_team_sees_who_has_changed_its_topics_and_nothing_else(guarded: Site) 
     assert "10.9.9.9" in page()
 
 
-def test_it_says_what_it_cannot_show(site: Site, valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def older_worker(connection: Connection) -> None:
-        engine = connection.engine
-        await engine.topics.create("orders", 1)
-        await engine.workers.register("kafka-0", 9092, None, [], [])
-        await until(lambda: "1 worker of an earlier version (kafka-0:9092) cannot store" in site.text("/audit"))
+def test_it_says_what_it_cannot_show(site: Site, valkey: Server) -> None:
 
     store(site, Part.DENIED, Line(NOON_MS, 1_200, {"event": "dropped"}))
     assert "1,200 events before 2026-01-31 12:00:00.000 could not be stored" in site.text("/audit?user=bob")
-    assert "earlier version" not in site.text("/audit")
-    monkeypatch.setattr("redbroker.engine.metadata.workers.PUBLISHED_LEVELS", ())
-    site.run(older_worker)
+    site.run(lambda connection: connection.engine.topics.create("orders", 1))
     valkey.command("ACL", "SETUSER", "apps", ">secret", *format_acl_rules("rb", worker=False).split())
     try:
         with running_console(valkey.url.replace("//", "//apps:secret@")) as limited:

@@ -134,10 +134,11 @@ def test_a_user_sees_the_losses_of_own_topics_and_cannot_end_their_report(guarde
 NOTE = Finding("note", "a:1", "the last rewrite of the append-only file has failed", "the file grows")
 RISK = Finding("risk", "a:1", "appendonly is off", "a restart loses all records")
 ROW = {"group": "billing", "state": "Stable", "topic": "orders", "lag": 0, "lag_s": 0.0, "error": None}
+ROW |= {"due": 0, "due_s": 0.0, "not_due": None, "done": 0}
 LATE_ROW: Any = ROW | {"lag": 5, "lag_s": 7_200.0, "due": 5, "due_s": 7_200.0}
 MEMBER = LivingMember("m", "shop", "sdk", "host:1", frozenset(["orders"]))
 LATE_FACTS = ServiceFacts(0, frozenset(["orders"]), {"billing": GroupFacts({"orders": LATE_ROW}, [MEMBER])})
-BROKEN_ROW: Any = ROW | {"lag": None, "lag_s": None, "error": "no"}
+BROKEN_ROW: Any = ROW | {"lag": None, "lag_s": None, "due": None, "due_s": None, "done": None, "error": "no"}
 BROKEN_FACTS = LATE_FACTS._replace(groups={"billing": GroupFacts({"orders": BROKEN_ROW}, [MEMBER])})
 WELL: dict[str, Any] = {
     "findings": [],

@@ -163,7 +163,7 @@ def test_each_problem_is_said_once_without_scripts(site: Site, show: Show) -> No
     cart["health"] = "lags"
     cart["outboxes"] = [
         {"name": "box", "waiting": 120, "failed": 2, "oldest_s": 400, "has_relay": True, "seen_ms": 0, "health": "lags"}
-        | {"outage_s": None}
+        | {"outage_s": None, "problem": None, "severity": None}
     ]
     report = add_problems(report)
     show(report)
@@ -256,6 +256,7 @@ def test_a_refresh_moves_nothing_but_draws_a_new_service(tab: Any, show: Show) -
 @pytest.mark.slow
 def test_names_stay_text_and_a_phone_shows_the_chosen_service(tab: Any, site: Site, show: Show) -> None:
     outage = {"function": GROUP, "since_ms": 0, "duration_s": 1.0, "reason": GROUP, "members": []}
+    outage |= {"holds_partition": False, "is_one_key": False, "others_succeed": False}
     show(build_report([writes("orders", "placed"), reads(GROUP, "placed", outage=outage)]))
     check_markup(site.get("/services").text, "/services")
     tab.set_viewport_size(PHONE)

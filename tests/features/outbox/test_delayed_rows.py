@@ -99,7 +99,7 @@ async def test_add_and_transactions_of_handlers_need_workers_that_can_delay(
             await until(lambda: len(outcomes) == 2, 30)
             has_api = Brokers.has_api
             monkeypatch.setattr(Brokers, "has_api", lambda self, name: "delayed" not in name and has_api(self, name))
-            with pytest.raises(DeliveryError, match="update the workers"):
+            with pytest.raises(DeliveryError, match="Apache Kafka has none"):
                 commit_delayed(service, engine, "bob:overdue")
             service.commit(engine, "bob:paid")
             await until(lambda: len(outcomes) == 4, 30)

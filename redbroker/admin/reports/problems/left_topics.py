@@ -15,7 +15,7 @@ def find_left_topics(facts: ServiceFacts) -> Iterator[Problem]:
     """Yield a harmless problem for each such topic that has got records since."""
     for name, group in facts.groups.items():
         for topic, row in group.lags.items():
-            if row.get("not_due") == "left" and row["lag"]:
+            if row["not_due"] == "left" and row["lag"]:
                 messages = format_count(row["lag"], "message")
                 yield build_problem(
                     "left_topic",

@@ -123,11 +123,6 @@ def mark_map(service_map: ServiceMap, problems: Sequence[Problem]) -> None:
                 if not problem["services"] or link["service"] in problem["services"]:
                     yield from (link, services[link["service"]], topics[link["topic"]])
 
-    outboxes = [outbox for service in services.values() for outbox in service["outboxes"]]
-    parts: list[MapPart] = [*services.values(), *service_map["topics"], *service_map["links"], *outboxes]
-    for part in parts:
-        part["problem"] = None
-        part["severity"] = None
     for problem in reversed(select_pressing(problems)):  # the worst comes last, and stays
         for part in find_parts(problem):
             part["problem"] = problem["kind"]

@@ -30,8 +30,8 @@ def find_overdue_events(facts: ServiceFacts) -> Iterator[Problem]:
             detail="delayed_events",
             sentence=f"Topic {topic} has {format_count(row['overdue'], 'overdue event')}",
             effect=f"The oldest delayed event has been due for {duration}, but no process has appended it.",
-            remedy="Start a worker, or a service that reads the topic. If one runs, read its log: versions up to 0.11"
-            " append none. See which partitions have them.",
+            remedy="Start a worker, or a service that reads the topic. If one runs, read its log."
+            " See which partitions have them.",
             fix=format_command("topic describe", topic),
             since_ms=due_ms,
             count=row["overdue"],
@@ -49,7 +49,7 @@ def _build_undecided_problem(topic: str, count: int) -> Problem:
         sentence=f"Topic {topic} has {format_count(count, 'undecided event')}",
         effect="These delayed events are kept back, because nothing shows whether their transaction has committed.",
         remedy="Deliver them with `--outcome commit` if their handler copes with a needless event, or delete them with"
-        " `--outcome abort`. Then update the processes of version 0.11 or earlier.",
+        " `--outcome abort`.",
         fix=format_command("transaction settle", topic, options=["--outcome", "commit"]),
         count=count,
     )

@@ -33,7 +33,7 @@ def select_for_service(service_map: ServiceMap, service: str) -> list[Problem]:
                 return True
         return _concerns_all(problem)
 
-    return list(filter(is_affected, service_map.get("problems", [])))
+    return list(filter(is_affected, service_map["problems"]))
 
 
 def has_reader(problem: Problem, group: str, topic: str | None = None) -> bool:

@@ -281,7 +281,7 @@ async def _load_missing_workers(engine: Engine, *, through_worker: bool) -> dict
 async def _load_emptying(engine: Engine) -> tuple[bool, int | None]:
     """Return whether Redis has lost all topics and no recovery has restored them, and when, if that is stored.
 
-    Workers of earlier versions do not store it, but publish it for as long as they run.
+    A worker that has seen the loss also publishes it for as long as it runs, but without a time.
     """
     emptied_ms = await engine.log.losses.read_emptied_ms()
     if emptied_ms is None and not engine.workers.saw_loss():

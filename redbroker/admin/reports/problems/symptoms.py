@@ -20,13 +20,13 @@ def find_worst(healths: Iterable[Health]) -> Health:
 
 
 def get_due(link: LinkRow) -> int:
-    """Return how many records of a link are due. In the link of an earlier worker, all are."""
-    return link.get("due", link["lag"]) or 0
+    """Return how many records of a link are due. It is 0 if that is unknown."""
+    return link["due"] or 0
 
 
 def get_wait_s(link: LinkRow) -> float:
     """Return how long the oldest due record of a link has waited."""
-    return link.get("due_s", link["lag_s"]) or 0.0
+    return link["due_s"] or 0.0
 
 
 def assess_link(link: LinkRow) -> Health:

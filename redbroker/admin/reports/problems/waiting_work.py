@@ -52,7 +52,7 @@ def find_waiting_work(facts: ServiceFacts, service_map: ServiceMap, crash_loops:
     for link in links:
         if link["group"] and (link["group"], link["topic"]) not in explained and _is_late(link):
             late_links[link["group"], link["health"] != "stopped"].append(link)
-        if link["group"] and not link["members"] and link.get("waiting_keys"):  # a start alone will not help them
+        if link["group"] and not link["members"] and link["waiting_keys"]:  # a start alone will not help them
             late_links[link["group"], True].append(link)
     for (group, has_readers), own_links in late_links.items():
         describe = _describe_late_group if has_readers else _describe_empty_group
@@ -71,7 +71,7 @@ def find_waiting_work(facts: ServiceFacts, service_map: ServiceMap, crash_loops:
 def _is_late(link: LinkRow) -> bool:
     if link["health"] in ("stopped", "lags"):
         return True
-    keys = link.get("waiting_keys") if link["members"] else None
+    keys = link["waiting_keys"] if link["members"] else None
     # The time of a key begins again if its process ends early. The age of its record does not.
     return keys is not None and max(keys["duration_s"], get_wait_s(link)) >= KEY_WAIT_S
 
@@ -129,7 +129,7 @@ def _describe_outage(facts: ServiceFacts, links: Sequence[LinkRow], outage_s_by_
     durations_s = [*(outage["duration_s"] for outage in outages), *outage_s_by_outbox.values()]
     sentence = f"An outage holds up {join_names('service', services)}"
     severity: Severity = "critical"
-    if not outage_s_by_outbox and all(outage.get("others_succeed") for outage in outages):
+    if not outage_s_by_outbox and all(outage["others_succeed"] for outage in outages):
         sentence = f"Some messages of {join_names('service', services)} fail as in an outage, while others succeed"
         severity = "warning"
     return build_problem(
@@ -151,8 +151,7 @@ def _describe_outage(facts: ServiceFacts, links: Sequence[LinkRow], outage_s_by_
 
 def _advise_independent_keys(links: Sequence[LinkRow]) -> str:
     """Return a space and advice for the event groups that stand still to keep their order; "" if there are none."""
-    # A worker of 0.11 sends no `holds_partition`.
-    held_links = [link for link in links if link["outage"] and link["outage"].get("holds_partition")]
+    held_links = [link for link in links if link["outage"] and link["outage"]["holds_partition"]]
     groups = {group for group, _ in _list_readers(held_links)}
     if not groups:
         return ""
@@ -169,7 +168,7 @@ def _advise_giving_up(links: Sequence[LinkRow]) -> str:
     """Return a space and advice if the messages that wait may be at fault themselves; otherwise ""."""
     for link in links:
         outage = link["outage"]
-        if link["group"] and outage and (outage.get("is_one_key") or outage.get("others_succeed")):
+        if link["group"] and outage and (outage["is_one_key"] or outage["others_succeed"]):
             return (
                 f" If only a message is bad, `{format_command('group describe', link['group'])}` shows it, and"
                 " `redbroker group give-up` makes it a dead letter."
@@ -239,7 +238,7 @@ def _describe_late_group(facts: ServiceFacts, group: str, links: Sequence[LinkRo
     fix = format_describe_command(facts, group)
     describe = partial(_build_group_problem(facts, group, links), severity="warning", fix=fix)
 
-    summaries = list(filter(None, (link.get("waiting_keys") for link in links)))
+    summaries = list(filter(None, (link["waiting_keys"] for link in links)))
     failed_s = max((summary["duration_s"] for summary in summaries), default=0.0)
     key_count = sum(summary["count"] for summary in summaries)
     keys = format_count(key_count, "waiting key")

@@ -136,7 +136,7 @@ async def test_a_log_that_is_too_large_follows_its_other_keys(scene: Scene, monk
     await scene.follow_doctor()
 
 
-@pytest.mark.parametrize("may_count_keys", [True, False], ids=["printed", "of 0.10.0"])
+@pytest.mark.parametrize("may_count_keys", [True, False], ids=["printed", "without counting keys"])
 async def test_the_printed_permissions_are_enough_and_no_password_is_shown(scene: Scene, may_count_keys: bool) -> None:
     """Without the permission to count keys, doctor finishes the move instead of cancelling it."""
     rules = format_acl_rules("rb", worker=True).split()

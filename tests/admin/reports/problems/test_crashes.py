@@ -117,8 +117,8 @@ def test_the_last_process_decides_and_one_that_reports_no_run_has_only_stopped()
     assert not has_crashed(build_facts([ran(0, 1), ran(5, 6, "stopped")], 100), "billing", ["billing"])
     facts = build_facts([ran(0, 1)], 100)
     assert not has_crashed(facts, "billing", ["other"])
-    earlier_version = SeenReport(6_000, ran(5, 6).report._replace(run=None))
-    assert not has_crashed(facts._replace(remembered=[earlier_version]), "billing", ["billing"])
+    without_run = SeenReport(6_000, ran(5, 6).report._replace(run=None))
+    assert not has_crashed(facts._replace(remembered=[without_run]), "billing", ["billing"])
 
 
 @pytest.fixture

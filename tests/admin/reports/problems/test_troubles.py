@@ -50,7 +50,7 @@ def list_problems(request: Any = None, age_ms: int = 0, **fields: Any) -> list[P
     facts = ServiceFacts(NOW_MS, frozenset({"orders"}), groups={}, processes=[SeenReport(NOW_MS - age_ms, report)] * 2)
     if report.failures:  # only the reporter of an app has them
         facts = facts._replace(processes=facts.processes[:1])
-    return build_service_map(facts, [], request or ReportRequest()).get("problems", [])
+    return build_service_map(facts, [], request or ReportRequest())["problems"]
 
 
 def list_headlines(**fields: Any) -> list[str]:
@@ -150,10 +150,11 @@ def list_with_keys(record_counts: list[int], failed_s: int, request: Any = None,
         for offset, count in enumerate(record_counts)
     ]
     lag: Any = {"lag": sum(record_counts), "lag_s": max(failed_s, 136), "error": None}
+    lag |= {"due": lag["lag"], "due_s": lag["lag_s"], "not_due": None, "done": 0}
     group = GroupFacts({"orders": lag}, key_reports={"": KeyReport(len(keys), None, keys)})
     report = ServiceReport("shop", "sdk", "pod:1", {Flow("orders", "billing"): 1.0})._replace(**fields)
     facts = ServiceFacts(now_ms, frozenset({"orders"}), {"billing": group}, processes=[SeenReport(now_ms, report)])
-    return build_service_map(facts, [], request or ReportRequest()).get("problems", [])
+    return build_service_map(facts, [], request or ReportRequest())["problems"]
 
 
 @pytest.mark.parametrize(
@@ -224,7 +225,7 @@ async def wait_for(server: Server, kind: str, is_expected: Callable[[Any], objec
     async with Connection(server.url) as connection:
         engine: Any = connection.engine
         while time.monotonic() < deadline_s:
-            problems = (await load_service_map(engine, ReportRequest())).get("problems", [])
+            problems = (await load_service_map(engine, ReportRequest()))["problems"]
             problem = next((problem for problem in problems if problem["kind"] == kind), None)
             if is_expected(problem):
                 return problem

@@ -31,13 +31,15 @@ from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
 OUTAGE = {"function": "book", "since_ms": 1, "duration_s": 38.0, "reason": "OSError: db:5432", "members": ["m"]}
+OUTAGE |= {"holds_partition": False, "is_one_key": False, "others_succeed": False}
 WAITING = {"lag": 12, "lag_s": 400.0}
 
 
 def link(service: str, group: str, topic: str = "orders", **changes: Any) -> Any:
     row: Any = {"service": service, "group": group, "topic": topic, "direction": "reads", "members": 1, "lag": 0}
     row |= {"lag_s": 0.0, "records_per_s": 5.0, "is_paused": False, "outage": None, "open_dead_letters": 0}
-    row |= {"error": None, **changes}
+    row |= {"waiting_keys": None, "error": None, **changes}
+    row |= {"due": row["lag"], "due_s": row["lag_s"], "done": 0, **changes}
     if not row["members"]:
         row["records_per_s"] = 0.0
     return row | {"health": assess_link(row)}
