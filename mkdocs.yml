@@ -8,7 +8,6 @@ exclude_docs: |
   *.py
   __pycache__/
 not_in_nav: |
-  /operating.md
   /internals/decisions/
 validation:
   omitted_files: warn

@@ -9,18 +9,11 @@ from typing import Any, get_args, get_type_hints
 from typer.main import get_command
 
 from docs.docstrings import fenced, markdown, page, prose, table
-from redbroker.base.earlier_names import FINDINGS
 from redbroker.cli.application import COMMANDS, build_application
 
 COMMON = {"--storage": "--storage URL", "--format": "--format json", "--yes": "--yes", "--dry-run": "--dry-run"}
 """Options of many commands, as usage lines show them. The page explains them once, as `group delete` has them."""
 HEAD = ["argument or option", "default", ""]
-OLDER = [
-    ["`dlq resend --only-failed-group`", "[`dlq retry`](#redbroker-dlq-retry)"],
-    ["`consume --key` without a value", "[`consume --keys`](#redbroker-consume)"],
-    *([f"`{name}` in the JSON of `doctor`", f"`{present}`"] for name, present in FINDINGS.items()),
-]
-"""What stays only for older scripts, and what replaces it."""
 
 
 def commands_page() -> str:
@@ -39,8 +32,6 @@ def commands_page() -> str:
         "A command has these options if its usage line shows them.",
         table(HEAD, common_rows),
         *(block for name in COMMANDS for block in section(f"redbroker {name}", root.commands[name], common_rows)),
-        "## Only for older scripts",
-        table(["this works", "use instead"], OLDER),
     )
 
 

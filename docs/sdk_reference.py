@@ -9,7 +9,6 @@ from typing import Any
 
 from docs.docstrings import fenced, markdown, page, prose, table
 from docs.sdk_settings import MAIN, format_type
-from redbroker.app.earlier_attributes import ATTRIBUTES
 from tests.interface.sdk import INTERNAL, Field, Public, everything, read_signature
 
 LATE_MODULE = re.compile(r"\b(handlers|jobs|sets|streams)\.(?=[A-Z])")
@@ -79,8 +78,6 @@ def sdk_page(part: str) -> str:
     blocks.append(", ".join(f"[`{public.name}`](#{format_anchor(public.name)})" for public in parts()[part]))
     for public in parts()[part]:
         blocks += section(public)
-    if part == "app":
-        blocks += describe_earlier_attributes()
     return page(f"SDK: {title}", "docstrings", *blocks)
 
 
@@ -99,14 +96,6 @@ def format_link(public: Public, method: str) -> str:
 def list_public() -> list[Public]:
     """Return the classes and functions of all pages."""
     return [public for classes in parts().values() for public in classes]
-
-
-def describe_earlier_attributes() -> Iterator[str]:
-    """Yield the section with the deprecated attributes of an app."""
-    rows = [[f"`app.{name}`", prose(earlier.successor)] for name, earlier in ATTRIBUTES.items() if earlier.successor]
-    yield "## Only for older programs"
-    yield "These attributes of `RedBroker` work, but reading one issues a `DeprecationWarning`."
-    yield table(["attribute", "use instead"], rows)
 
 
 def section(public: Public) -> Iterator[str]:

@@ -8,7 +8,6 @@ from typing import Any
 
 from docs import docstrings
 from redbroker.app.config import AppConfig, ServiceConfig, StreamsConfig
-from redbroker.base import earlier_names
 from redbroker.client.config import STORAGE_SETTINGS, ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
@@ -61,7 +60,6 @@ SUBJECTS = {
 
 def page() -> str:
     """docs/reference/sdk-settings.md."""
-    earlier = [[f"`{name}`", f"`{present}`"] for name, present in earlier_names.SETTINGS.items()]
     return docstrings.page(
         "Settings of the SDK",
         "the settings in redbroker/app, redbroker/client and redbroker/settings",
@@ -96,8 +94,7 @@ def page() -> str:
         "## Internal limits",
         "The defaults of these limits and intervals suit all installations. Set one only if an error names it.",
         list_by_subject(InnerLimits),
-        "## Only for older programs",
-        docstrings.table(["setting", "use instead"], earlier),
+        "## Settings of workers",
         "A client also accepts the settings that only workers use, such as `port`. They have no effect, and the\n"
         "client logs a warning, so remove them.",
     )

@@ -6,7 +6,6 @@ These names are the SDK. Each one is imported when it is first used, so `import 
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.earlier_paths import keep_import_paths
 from redbroker.base.version import VERSION
 
 if TYPE_CHECKING:
@@ -117,16 +116,11 @@ MODULE_BY_NAME = {
 }
 """The module of each public name."""
 
-keep_import_paths(__path__)
-
 
 def __getattr__(name: str) -> Any:
     """Import a public name at its first use, and keep it in this module."""
     if name == "__all__":  # for `from redbroker import *`
         return sorted(MODULE_BY_NAME)
-    # In version 0.7.0, code could use these submodules without importing them. That must keep working.
-    if name in ("config", "errors", "types"):
-        return importlib.import_module(f"redbroker.{name}")
     module_name = MODULE_BY_NAME.get(name)
     if module_name is None:
         raise AttributeError(f"module 'redbroker' has no attribute {name!r}")

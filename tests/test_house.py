@@ -258,13 +258,7 @@ PLAIN_WORDS = {
 
 def test_texts_use_plain_words() -> None:
     """See "Wording" in docs/internals/writing.md."""
-    quoting = {
-        "test_house.py",
-        "earlier_names.py",
-        "earlier_paths.py",
-        "test_earlier_names.py",
-        "outputs.txt",
-    }
+    quoting = {"test_house.py", "outputs.txt"}
     texts = [path for path in tracked_texts() if path.name not in quoting]
     unclear = re.compile(rf"(?<![a-z])({'|'.join(PLAIN_WORDS)})(?![a-z])", re.IGNORECASE)
     found = [
@@ -553,7 +547,7 @@ def test_every_picture_is_linked() -> None:
 
 def test_every_page_is_in_the_navigation() -> None:
     """The decisions have a list of their own, which is generated."""
-    pages = [path for path in MANUAL if path != OLD_PAGE and not path.match("decisions/0*")]
+    pages = [path for path in MANUAL if not path.match("decisions/0*")]
     listed = re.findall(r"'([\w/-]+\.md)'", str(navigation()))
     assert sorted(listed) == sorted(str(path.relative_to(ROOT / "docs")) for path in pages), "see docs/README.md"
 
@@ -569,49 +563,6 @@ def test_the_reference_has_every_method_command_and_metric_that_is_promised() ->
         promised = set(re.findall(pattern, (ROOT / "tests" / "interface" / f"{name}.txt").read_text(), re.M))
         assert len(promised) > 50
         assert not promised - shown
-
-
-OLD_PAGE = ROOT / "docs" / "operating.md"
-INSTALLED_ALERTS = """
-    WorkerDown WorkersMissing RedisDown RedisRejectsWrites RedisRestartsOften RedisMemoryHigh RedisMemoryFullSoon
-    RedisEvicts RedisLostData RedisCannotPersist ReplicaMissing CopyMissing NoSpareCopy NoLeadingVoter VoterMissing
-    VoterBehind MastersChangeOften ReplicasTooSlow RequestErrors ProduceSlow GroupLagsBehind GroupStandsStill
-    QueueFallsBehind DeadLettersArrive TransactionOpenTooLong GroupRebalancesOften CompactionFails TierBehind
-    TierNotOwned TierErrors EventLoopSlow ClientsRefused LoginsFail RequestsDenied CertificateExpires MetricsStale
-    AppDown AppUnhealthy AppLagsBehind StreamsLagBehind AppBuriesRecords AppSkipsRecords AppRetriesOften AppCannotSend
-"""
-
-
-def test_links_in_the_alerts_and_messages_of_earlier_releases_lead_to_their_text() -> None:
-    targets = dict(re.findall(r"^## (.*)\n\n\[\w+\]\((.*)\)$", OLD_PAGE.read_text(), re.M))
-    expected = {name: f"guides/runbooks.md#{name.lower()}" for name in INSTALLED_ALERTS.split()}
-    assert targets.items() >= {**expected, "Redis for production": "guides/redis.md"}.items()
-
-
-LATER_ALERTS = "AppRepeatsWork AppStalls JobRunsTooLong"
-"""Released alerts that have never linked to `OLD_PAGE`."""
-INSTALLED_LINKS = """
-    guides/django.md guides/durability.md guides/events.md guides/inbox.md guides/jobs.md guides/kubernetes.md
-    guides/kubernetes.md#a-bucket guides/kubernetes.md#clients-outside guides/kubernetes.md#metrics-and-alerts
-    guides/kubernetes.md#tls-and-passwords guides/kubernetes.md#who-may-connect guides/kubernetes.md#workers-by-cpu
-    guides/kubernetes.md#your-services guides/outbox.md guides/queues.md guides/quorum.md guides/redis.md
-    guides/schemas.md guides/security.md#redis guides/services.md guides/streams.md guides/testing.md guides/tiering.md
-    reference/protocol.md reference/settings.md
-"""
-"""What the messages, public docstrings, dashboards and manifests of 0.8.0 and 0.9.0 name, besides the runbooks."""
-
-
-def test_every_page_and_anchor_that_a_release_names_exists() -> None:
-    """Installed copies keep their links, also if the code no longer has them. So only add to these lists."""
-    alerts = [*INSTALLED_ALERTS.split(), *LATER_ALERTS.split()]
-    runbooks = [f"guides/runbooks.md#{alert.lower()}" for alert in alerts]
-    broken = []
-    for link in [*runbooks, *INSTALLED_LINKS.split()]:
-        name, _, anchor = link.partition("#")
-        page = ROOT / "docs" / name
-        if not page.exists() or (anchor and anchor not in anchors(page)):
-            broken.append(link)
-    assert not broken
 
 
 @for_each(DOCUMENTS)

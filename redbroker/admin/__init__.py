@@ -31,7 +31,3 @@ What people type and read:
 
 A guard is a check that refuses a change which would damage data.
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

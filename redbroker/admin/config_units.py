@@ -2,10 +2,6 @@
 
 from redbroker.base.errors import UsageError
 from redbroker.base.units import SIZE_EXAMPLES, TIME_EXAMPLES, parse_size_bytes, parse_time_ms
-from redbroker.settings.kafka_configs.values import without_units
-
-__all__ = ["parse_duration_flag", "parse_size_flag", "without_units"]
-"""Programs import `without_units` from here, too, as in the first released versions."""
 
 
 def parse_duration_flag(string: str, flag: str) -> int:

@@ -2,7 +2,6 @@
 
 commands/, loading.py   the commands of a service, such as `redbroker run`, and how they find its app
 app.py                  `RedBroker`: what users call
-earlier_attributes.py   what programs of earlier versions read from it
 testing/                `app.test()`
 hosting/                one run of an app: start, stop, signals, forks, probes, metrics
 declarations/           what a program has declared: typed topics, handlers, hooks, and the list of all
@@ -17,7 +16,3 @@ wiring.py               the few calls from these folders into features
 Queues, streams, the outbox and schemas are in `redbroker.features`, and are imported only by an app that declares them.
 `declarations/features.py` has the interface through which the first two run.
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

@@ -24,7 +24,6 @@ from redbroker.app.calls.log_fields import wrap_logging
 from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
-from redbroker.app.earlier_attributes import EarlierAttributes
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
@@ -65,7 +64,7 @@ DEFAULT_LOCK = DefaultLock("1m")
 DEFAULT_JOB_RETRY = Retry()
 
 
-class RedBroker(StreamSources, EarlierAttributes):
+class RedBroker(StreamSources):
     """One service: you declare its topics, handlers, job queues and streams on this object, and then run it.
 
     `storage` is the URL of Redis, a `kafka://` URL, or a `Connection` to share. Without it, the app uses

@@ -16,18 +16,15 @@ from typing import TYPE_CHECKING, Literal
 
 from redbroker.base.arguments import check_numbers, check_whole_number
 from redbroker.base.durations import Duration, to_seconds
-from redbroker.client.failure_headers import History as History  # released in this module
 
 __all__ = ["NEVER", "Retry", "check_job_retry", "list_causes"]
 
 USUAL_ATTEMPTS_MAX = 20
-"""The most attempts of a handler with retry topics, and those that all versions allow a job."""
+"""The most attempts of a handler with retry topics, and of a job that cannot be read."""
 UNLIMITED_ATTEMPTS = 1_000_000_000
 """Stands for `attempts=None`. At one attempt per second, it lasts for 31 years, and it fits into Kafka's integers."""
 DEFAULT_BACKOFF_MAX_S = 300.0
 CAUSES_MAX = 100
-ADDED_FIELDS = {"outage_on": (), "keep_order": False}
-"""The fields of `Retry` that earlier versions lack, the newest first, with their defaults."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +106,8 @@ class Retry:
 
     def __repr__(self) -> str:
         """Show all fields, but `keep_order` and `outage_on` only if they are set."""
-        names = [field.name for field in fields(self) if field.name not in ADDED_FIELDS or getattr(self, field.name)]
+        unset = [name for name in ("keep_order", "outage_on") if not getattr(self, name)]
+        names = [field.name for field in fields(self) if field.name not in unset]
         arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
         return f"{type(self).__qualname__}({arguments})"
 
@@ -159,20 +157,6 @@ def list_causes(error: BaseException) -> list[BaseException]:
         del causes[CAUSES_MAX:]  # causes can form a cycle
     return causes
 
-
-def _restore_pickled(retry: Retry, values: list[object]) -> None:
-    """Set the fields of an unpickled `Retry`. Those that the `values` of an earlier version lack get defaults."""
-    names = [field.name for field in fields(retry)]
-    for name, default in ADDED_FIELDS.items():
-        if len(values) < len(names):
-            names.remove(name)
-            object.__setattr__(retry, name, default)
-    for name, value in zip(names, values, strict=False):
-        object.__setattr__(retry, name, value)
-
-
-# Before Python 3.11.4, `dataclass` replaces a `__setstate__` that is defined in the class.
-Retry.__setstate__ = _restore_pickled  # type: ignore[attr-defined]
 
 NEVER = Retry(attempts=1)
 """One attempt, and no retry."""

@@ -29,12 +29,8 @@ WITH_UNIT = 'a time with a unit, such as "30s", "15m" or "7d"'
 TOO_FINE = 'it would count as 0; expected 0, or at least "1ms"'
 
 
-class DurationError(TypeError, ValueError):
-    """A wrong duration. Programs catch it as either of the two."""
-
-
-class NotDatetimeError(ValueError, AttributeError):
-    """Raised if `at` is no datetime. It is also an AttributeError, because earlier versions raised that."""
+class DurationError(ValueError):
+    """An argument is no duration, or is outside of its limits."""
 
 
 class StartTime(NamedTuple):
@@ -128,7 +124,7 @@ def parse_start_time(delay: Duration | None, at: datetime | None) -> StartTime:
     if delay is not None:
         raise ValueError("delay and at cannot be combined. Fix: remove one of them.")
     if not hasattr(at, "tzinfo"):
-        raise NotDatetimeError(f"at = {at!r} is no datetime. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
+        raise ValueError(f"at = {at!r} is no datetime. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
     if at.tzinfo is None:
         raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
     return StartTime(due_ms=max(1, round(at.timestamp() * 1000)))  # 0 would mean that it has no time
@@ -144,7 +140,7 @@ def parse_event_start(delay: Duration | None, at: datetime | None, timestamp_ms:
             " Fix: remove timestamp_ms."
         )
     if isinstance(at, timedelta):
-        raise NotDatetimeError(f"at = {at!r} is a duration. Fix: pass it as delay.")
+        raise ValueError(f"at = {at!r} is a duration. Fix: pass it as delay.")
     start = parse_start_time(delay, at)
     if start.delay_ms > EVENT_DELAY_MS_MAX:  # the event could not be cancelled
         raise ValueError(f"delay = {delay!r} is over 30 years. Fix: pass a point in time as at=datetime(…).")

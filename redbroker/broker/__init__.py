@@ -4,7 +4,3 @@
 what APIs share, `state/` what a worker keeps between requests, and `metrics/` its exporter. `wiring.py` names the
 parts of features.
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

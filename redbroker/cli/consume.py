@@ -37,26 +37,18 @@ JOINED_SHORT_OPTIONS = re.compile(r"-(?=.)[FkH]*([np]\d+|o(-?\d+|start|end|@.+))
 
 
 class Command(TyperCommand):
-    """`--key` without a value prints the keys, as in earlier versions."""
+    """Refuses `--key` before another option. The parser would take that option as the key, and find no record."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the arguments, after replacing each `--key` that has no value by `--keys`.
-
-        In earlier versions, `--key` was the flag that is now called `--keys`. It counts as having no value if it is the
-        last word, if an option follows it, or if the word after it is needed as the topic.
-        """
+        """Parse the arguments. Raises `UsageError` if an option follows `--key`."""
         options: set[str] = set()
         for param in self.get_params(ctx):
             options.update(flag for flag in param.opts if flag.startswith("-"))
-        words = []
-        for word, next_word in pairwise([*args, "--keys"]):  # so that the last word is followed by an option, too
+        for word, next_word in pairwise(args):
             next_is_option = next_word.split("=")[0] in options or JOINED_SHORT_OPTIONS.fullmatch(next_word)
-            words.append("--keys" if word == "--key" and next_is_option else word)
-        parsed_values, _, _ = self.make_parser(ctx).parse_args([*words])
-        has_topic = isinstance(parsed_values.get("name"), str)
-        if not has_topic:  # in this trial parse, `--key` has taken the topic as its value
-            words = ["--keys" if word == "--key" else word for word in words]
-        return super().parse_args(ctx, words)
+            if word == "--key" and next_is_option:
+                raise UsageError(f"--key needs a value; fix: write --key={next_word}, or to print the keys, --keys")
+        return super().parse_args(ctx, args)
 
 
 def command(

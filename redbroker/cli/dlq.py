@@ -295,7 +295,6 @@ def retry(
         name,
         positions,
         send_all=send_all,
-        only_failed_group=True,
         is_retry=True,
         value=value,
         unchecked=unchecked,
@@ -312,10 +311,6 @@ def resend(
     name: Name,
     positions: Positions = None,
     send_all: AllOption = False,
-    only_failed_group: Annotated[
-        bool,
-        typer.Option("--only-failed-group", help="Only for older scripts. Use `redbroker dlq retry` instead."),
-    ] = False,
     value: ValueOption = None,
     unchecked: UncheckedOption = False,
     force: ForceOption = False,
@@ -338,7 +333,6 @@ def resend(
         name,
         positions,
         send_all=send_all,
-        only_failed_group=only_failed_group,
         is_retry=False,
         value=value,
         unchecked=unchecked,
@@ -355,7 +349,6 @@ def _send_back(
     positions: list[str] | None,
     *,
     send_all: bool,
-    only_failed_group: bool,
     is_retry: bool,
     value: Path | None,
     unchecked: bool,
@@ -387,7 +380,7 @@ def _send_back(
         frozenset(chosen_positions),
         again=bool(chosen_positions),
         corrected=corrected,
-        only_failed_group=only_failed_group,
+        only_failed_group=is_retry,
         sends_parts=is_retry,
     )
 
@@ -402,7 +395,7 @@ def _send_back(
             await require_dead_letters(cluster, topic, chosen_positions)
         return await check_resend(cluster, topic, selection, may_read=cluster.is_readable)
 
-    report_findings(run_with_cluster(settings, check_selected), allows_repeats=force or not only_failed_group)
+    report_findings(run_with_cluster(settings, check_selected), allows_repeats=force or not is_retry)
     confirm_and_resend(settings, name, selection, output=output, yes=yes, dry_run=dry_run, on_no_route=propose_resend)
 
 

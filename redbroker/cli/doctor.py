@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.reports.problem_rows import select_pressing
-from redbroker.base import earlier_names
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.units import format_count
 from redbroker.cli.output import make_console, print_json
@@ -127,8 +126,8 @@ def _reject_loss(finding: Finding) -> Finding:
 
 
 def _build_json_row(finding: Finding) -> dict[str, object]:
-    """Return a finding as a JSON object, also with the keys of earlier versions."""
-    return {key: getattr(finding, attribute) for key, attribute in ATTRIBUTE_BY_JSON_KEY.items()}
+    """Return a finding as a JSON object."""
+    return {key: getattr(finding, key) for key in JSON_KEYS}
 
 
 def _forget_worker(settings: Settings, address: str) -> None:
@@ -191,10 +190,7 @@ def _print_acl(settings: Settings, user: RedisUser) -> None:
 EXIT_AT_RISK = 3
 WORKERS_USER = "redbroker"
 REVOKING_RULES = ("resetkeys", "resetchannels", "-@all")
-ATTRIBUTE_BY_JSON_KEY = {
-    **{name: name for name in ("level", "server", "sentence", "loses", "fix")},
-    **earlier_names.FINDINGS,
-}
+JSON_KEYS = ("level", "server", "sentence", "loses", "fix")
 
 
 def _print_report(facts: StorageFacts, findings: list[Finding], problems: list[Problem], *, strict: bool) -> None:

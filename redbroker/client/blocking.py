@@ -18,7 +18,6 @@ import functools
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Unpack, cast
 
@@ -189,13 +188,6 @@ class SendLimit:
             self._records -= 1
             self._nbytes -= nbytes
             self._changed.notify_all()
-
-
-def __getattr__(name: str) -> Any:
-    """Import `Admin`, which was here in 0.7.0, on demand. Apps need this module, but not all that `Admin` imports."""
-    if name != "Admin":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("redbroker.blocking").Admin
 
 
 class Consumer(Blocking):

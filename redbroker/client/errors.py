@@ -15,7 +15,6 @@ __all__ = [
     "Fenced",
     "ProducerRecord",
     "SerializationError",
-    "UndeclaredTypeError",
     "to_ordinary_exception",
 ]
 
@@ -49,13 +48,6 @@ class DeliveryError(KafkaError):
 
 class SerializationError(DeliveryError):
     """Raised by a send if a key, value or header could not be encoded. The record in `.record` was not sent."""
-
-
-class UndeclaredTypeError(SerializationError, ValueError, TypeError):
-    """Raised by a send if a record for a topic that the app does not declare could not be encoded.
-
-    It is also a ValueError and a TypeError, because earlier versions raised these.
-    """
 
 
 class DeserializationError(KafkaError):

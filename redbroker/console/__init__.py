@@ -18,7 +18,3 @@ for it. `redbroker console` runs the same application without a worker.
     templates/        HTML (Jinja); each page is complete without JavaScript
     static/           styles, and scripts that update parts of a page; nothing is loaded from another host
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

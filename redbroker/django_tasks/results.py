@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
+from redbroker import MODULE_BY_NAME
 from redbroker.django_tasks.framework import base
 from redbroker.features.jobs.app.sent_job import JobStatus
 
@@ -24,7 +25,7 @@ def build_task_result(task: Any, alias: str, call: Mapping[str, Any], job: JobSt
     state = STATES.get(job.state, "READY")
     if state == "RUNNING" and not attempt:  # the worker has the job, but has not reported its start time yet
         state = "READY"
-    errors = [base.TaskError(**attempt["error"])] if "error" in attempt else []
+    errors = [_build_error(**attempt["error"])] if "error" in attempt else []
     if state == "FAILED" and not errors:
         errors = [base.TaskError(exception_class_path="redbroker.JobError", traceback=job.error or "It was cancelled.")]
     options = {"priority": call["priority"], "run_after": _parse_time(call["run_after"]), "queue_name": job.queue}
@@ -53,3 +54,11 @@ def build_task_result(task: Any, alias: str, call: Mapping[str, Any], job: JobSt
 
 def _parse_time(iso_time: str | None) -> datetime | None:
     return None if iso_time is None else datetime.fromisoformat(iso_time)
+
+
+def _build_error(exception_class_path: str, traceback: str) -> Any:
+    """Return Django's `TaskError`. One of RedBroker's errors can be stored with a module that does not exist."""
+    module, _, name = exception_class_path.rpartition(".")
+    if module.startswith("redbroker.") and name in MODULE_BY_NAME:
+        exception_class_path = f"redbroker.{name}"
+    return base.TaskError(exception_class_path=exception_class_path, traceback=traceback)

@@ -36,7 +36,6 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_paths import keep_import_paths
 from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.base.troubles import Troubles
 from redbroker.engine.keys import SecurityKeys
@@ -405,6 +404,3 @@ class Engine:
             engine = await open_in_memory(settings, now_ms, lifetime)
             engine.start_reading()
             yield engine
-
-
-keep_import_paths(__path__)

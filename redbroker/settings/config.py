@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from redbroker.base import earlier_names
 from redbroker.base.errors import suggest_similar_name
 from redbroker.base.text_files import clean_env_value, parse_toml, to_utf8
 from redbroker.settings import parsers
@@ -424,27 +423,13 @@ DEFAULTS = {name: definition.default for name, definition in Settings.model_fiel
 
 
 def normalise_setting_name(spelling: str) -> str:
-    """Return the name of a setting in its normal spelling: `port` for `REDBROKER_PORT` and `Port`.
-
-    If the setting was renamed, its earlier name is translated to the present one.
-    """
-    name = _normalise_spelling(spelling)
-    return earlier_names.SETTINGS.get(name, name)
-
-
-def _normalise_spelling(name: str) -> str:
-    """Return `http_port` for `REDBROKER_HTTP_PORT` and `http-port`."""
-    return name.lower().replace("-", "_").removeprefix(ENV_PREFIX.lower())
+    """Return the name of a setting in its normal spelling: `port` for `REDBROKER_PORT` and `Port`."""
+    return spelling.lower().replace("-", "_").removeprefix(ENV_PREFIX.lower())
 
 
 def _normalise_names(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values under the normal names of their settings: `port` for `REDBROKER_PORT`.
-
-    The earlier name of a renamed setting becomes the present one. If both names are set, the present one wins.
-    """
-    # False sorts before True, so earlier names come first, and the present ones overwrite them.
-    earlier_first = sorted(values, key=lambda name: _normalise_spelling(name) not in earlier_names.SETTINGS)
-    return {normalise_setting_name(name): values[name] for name in earlier_first}
+    """Return the values under the normal names of their settings: `port` for `REDBROKER_PORT`."""
+    return {normalise_setting_name(name): value for name, value in values.items()}
 
 
 def _read_variables() -> dict[str, str]:

@@ -2,8 +2,9 @@
 
 import pytest
 
-from redbroker.admin.config_units import parse_duration_flag, parse_size_flag, without_units
+from redbroker.admin.config_units import parse_duration_flag, parse_size_flag
 from redbroker.base.errors import UsageError
+from redbroker.settings.kafka_configs.values import without_units
 
 
 def test_programs_find_the_function_where_it_was() -> None:

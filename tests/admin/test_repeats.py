@@ -20,7 +20,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-RESEND = "dlq resend billing.dlq 0:0 --only-failed-group --yes"
+RESEND = "dlq retry billing.dlq 0:0 --yes"
 RERUN = "group rerun billing orders:0:0 --yes"
 
 
@@ -116,7 +116,7 @@ def test_a_record_that_the_group_has_not_reached_does_not_run_again(shop: Shop) 
 def test_a_resend_to_all_groups_warns_and_its_other_dead_letters_are_not_sent_back(shop: Shop) -> None:
     commands = shop.teams.redis
     assert "mail.dlq has open dead letters" in commands("dlq resend billing.dlq 0:0 --yes").err
-    resend_other = "dlq resend mail.dlq --all --only-failed-group --yes"
+    resend_other = "dlq retry mail.dlq --all --yes"
     assert "was sent to the group mail again" in commands.error(resend_other)
     assert shop.serve() == {"billing": 1, "mail": 1}
     assert "mail has handled orders:0:0" in commands.error(resend_other)
@@ -146,7 +146,7 @@ def test_a_dead_letter_is_not_sent_to_a_stopped_group_that_will_read_its_record_
     commands.out("group seek billing --topic orders --to start --yes")
     assert "has not finished orders:0:0" in commands.error(RESEND)
     assert commands.out("trace tea --values").count("The record also waits") == 1
-    commands.out("dlq resend mail.dlq 0:0 --only-failed-group --yes")
+    commands.out("dlq retry mail.dlq 0:0 --yes")
     assert shop.serve() == {"billing": 1, "mail": 1}
 
 

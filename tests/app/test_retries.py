@@ -1,7 +1,6 @@
 """Pauses between attempts, and names of retry topics."""
 
 import doctest
-import pickle
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,13 +16,6 @@ from redbroker.engine.metadata.topic import check_name
 from redbroker.engine.rules.subscriptions import compile_pattern
 
 pytestmark = pytest.mark.slow
-
-
-PICKLED_BY_0_8 = (
-    b"\x80\x02credbroker.app.retries\nRetry\nq\x00)\x81q\x01]q\x02"
-    b"(K\x03X\x03\x00\x00\x00expq\x03G?\xf0\x00\x00\x00\x00\x00\x00G@r\xc0\x00\x00\x00\x00\x00G@\x00\x00\x00\x00\x00\x00\x00"
-    b"cexceptions\nException\nq\x04\x85q\x05eb."
-)
 
 
 def test_the_example_is_correct() -> None:
@@ -119,26 +111,6 @@ def test_two_groups_never_share_a_retry_topic(one: tuple[str, str], other: tuple
 
 def test_retry_topics_of_earlier_versions_are_still_read() -> None:
     assert compile_pattern(build_retry_pattern("orders", "eu.billing"))("orders.eu.billing.retry-3")
-
-
-@dataclass(frozen=True)
-class RetryWithJitter(Retry):
-    jitter_s: float = 0.0
-
-
-def test_a_retry_that_was_pickled_without_keep_order_loads() -> None:
-    assert pickle.loads(PICKLED_BY_0_8) == Retry(attempts=3)
-    subclassed = RetryWithJitter.__new__(RetryWithJitter)
-    subclassed.__setstate__([3, "exp", 1.0, 300.0, 2.0, (Exception,), 0.5])
-    assert subclassed == RetryWithJitter(attempts=3, jitter_s=0.5)
-    assert pickle.loads(pickle.dumps(Retry(keep_order=True))).keep_order
-
-
-def test_a_retry_that_was_pickled_without_outage_on_loads() -> None:
-    subclassed = RetryWithJitter.__new__(RetryWithJitter)
-    subclassed.__setstate__([3, "exp", 1.0, 300.0, 2.0, (Exception,), True, 0.5])
-    assert subclassed == RetryWithJitter(attempts=3, keep_order=True, jitter_s=0.5)
-    assert pickle.loads(pickle.dumps(Retry(outage_on=(OSError,)))).outage_on == (OSError,)
 
 
 def test_outage_on_matches_subclasses_causes_and_members_of_groups() -> None:

@@ -92,10 +92,10 @@ KEY_WITHOUT_VALUE = [
 
 
 @pytest.mark.usefixtures("numbers")
-def test_a_key_option_without_a_value_prints_the_keys() -> None:
+def test_a_key_option_without_a_value_is_an_error() -> None:
     for words in KEY_WITHOUT_VALUE:
-        assert "NULL\t7" in command("consume", *words.split()).lines, words
-    assert "Usage: " in command("consume", "numbers", "--key", "--help").out
+        assert command("consume", *words.split()).code == 2, words
+    assert "--key needs a value" in failure(2, "consume", "numbers", "--key", "--headers")
 
 
 @pytest.mark.usefixtures("numbers")

@@ -143,7 +143,7 @@ def test_a_dead_letter_of_the_old_name_reaches_the_new_one(teams: Teams) -> None
 
     asyncio.run(run_service("shipper"))
     teams.redis.out("group rename shipper shipping --yes")
-    teams.redis.out("dlq resend parcels.dlq --all --only-failed-group --yes")
+    teams.redis.out("dlq retry parcels.dlq --all --yes")
     assert teams.redis.json("group rename shipper shipping --retries-only --yes")["retries"] == 0
     asyncio.run(run_service("shipping"))
     assert handled == ["tea"]
@@ -217,7 +217,7 @@ def test_a_dead_letter_of_the_old_name_belongs_to_the_new_group(teams: Teams, wa
     trace = run.out(f"trace {topic}")
     assert re.search(f"{new} +dead", trace)
     assert old not in trace
-    run.out(f"dlq resend {topic}.dlq --all --only-failed-group --yes")
+    run.out(f"dlq retry {topic}.dlq --all --yes")
     assert run.out(f"consume {choose_retry_topic(topic, new, 0)}").count("order") == 1
     assert run.json(f"group describe {new}")["lag"] == 1
 
@@ -251,7 +251,7 @@ def test_a_repair_that_was_moved_and_then_deleted_is_not_done(teams: Teams, way:
     run: Commands = teams.redis if way == "redis" else teams.user("alice")
     topic = f"a.lost-{way}"
     fail_on_one_record(teams, topic, f"{topic}-old")
-    run.out(f"dlq resend {topic}.dlq --all --only-failed-group --yes")
+    run.out(f"dlq retry {topic}.dlq --all --yes")
     run.out(f"group rename {topic}-old {topic}-new --yes")
     run.out(f"group delete {topic}-new --retry-topics --yes")
     assert re.search(f"{topic}-old +unknown .*has moved its retry", run.out(f"trace {topic}"))

@@ -87,7 +87,7 @@ new = set(sys.modules) - before
 heavy = {"asyncio", "pydantic", "redis", "hiredis", "anyio", "redbroker.client", "redbroker.engine"} & new
 assert not heavy, heavy
 ours = {name for name in new if name.startswith("redbroker")}
-assert ours == {"redbroker", "redbroker.base", "redbroker.base.earlier_paths", "redbroker.base.version"}, ours
+assert ours == {"redbroker", "redbroker.base", "redbroker.base.version"}, ours
 assert len(new) < 50, sorted(new)  # `typing` and its imports
 assert set(redbroker.MODULE_BY_NAME) <= set(dir(redbroker))
 names = {}

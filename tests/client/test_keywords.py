@@ -9,7 +9,6 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.app.config import AppConfig, SubscriptionConfig
-from redbroker.base import earlier_names
 from redbroker.client import keywords
 from redbroker.client.config import STORAGE_SETTINGS, ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
@@ -41,7 +40,7 @@ def test_each_keyword_has_a_row_in_the_reference() -> None:
     page = (REFERENCE / "sdk-settings.md").read_text()
     first_two_columns = re.findall(r"^\|[^|]*\|[^|]*\|", page, re.M)
     listed = set(re.findall(r"`(\w+)`", "".join(first_two_columns)))
-    assert listed == {*AppConfig.model_fields, *AppConfig.kafka_names, *STORAGE_SETTINGS, *earlier_names.SETTINGS}
+    assert listed == {*AppConfig.model_fields, *AppConfig.kafka_names, *STORAGE_SETTINGS}
 
 
 def test_the_docstring_the_type_and_the_reference_begin_with_the_same_keywords() -> None:

@@ -12,7 +12,6 @@ from annotationlib import Format
 from collections.abc import Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from redbroker.app.earlier_attributes import ATTRIBUTES
 from redbroker.base.late_module import LateModule
 
 MODULES = ("redbroker", "redbroker.blocking", "redbroker.pytest_plugin")
@@ -101,7 +100,6 @@ def sdk() -> Iterator[str]:
     yield from (f"{name}{_signature(value)}" for value, (_, name) in public.items() if not inspect.isclass(value))
     for cls in _classes(public):
         yield from _class(cls, public)
-    yield from (f"RedBroker.{name}: undocumented" for name in ATTRIBUTES)
 
 
 def calls() -> Iterator[tuple[str, Any]]:

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from redbroker.app.config import AppConfig, SubscriptionConfig
-from redbroker.base.earlier_names import SETTINGS
 from redbroker.broker.api import APIS, load_apis
 from redbroker.client.config import STORAGE_SETTINGS
 from redbroker.client.consumer.config import ConsumerConfig
@@ -29,8 +28,6 @@ def settings() -> Iterator[str]:
     for name, field in Settings.model_fields.items():
         users = "{SDK, workers}" if name in STORAGE_SETTINGS else "{workers}"
         yield f"{ENV_PREFIX}{name.upper()}: {users} {_accepted(hints[name], field)}"
-    for earlier, name in SETTINGS.items():
-        yield f"{ENV_PREFIX}{earlier.upper()}: = {name}"
 
 
 def client_settings() -> Iterator[str]:

@@ -88,8 +88,7 @@ def test_the_proposed_retry_reaches_only_the_failed_group_and_only_once(storage:
     shop = Shop(storage, tmp_path, "12")
     assert shop.serve(is_broken=True) == {"archive": [b"12"]}
     assert find_proposals("ann") == ["redbroker dlq retry orders.dlq 0:0"]
-    plan = as_json("dlq", "retry", "orders.dlq", "--all", "--dry-run")
-    assert plan == as_json("dlq", "resend", "orders.dlq", "--all", "--only-failed-group", "--dry-run")
+    assert as_json("dlq", "retry", "orders.dlq", "--all", "--dry-run")["records"] == 1
 
     paste(find_proposals("ann")[0])
     assert shop.serve() == {"archive": [b"12"], "billing": [12]}
@@ -177,7 +176,6 @@ def split_digits(number: int) -> list[int]:
 def test_a_failed_part_returns_to_only_its_stream_application(storage: Server) -> None:
     assert sum_digits(storage, [124], failing=2) == 5
     assert find_proposals("ann") == ["redbroker dlq retry dead 0:0"]
-    assert command("dlq", "resend", "dead", "0:0", "--only-failed-group", "--yes").code == 1
     assert as_json("dlq", "retry", "dead", "--all", "--dry-run")["records"] == 1
     paste(find_proposals("ann")[0])
     assert sum_digits(storage, []) == 7

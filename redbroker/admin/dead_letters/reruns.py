@@ -1,4 +1,4 @@
-"""Runs a record again for one group: `redbroker group rerun`, and `dlq resend --only-failed-group`.
+"""Runs a record again for one group: `redbroker group rerun`, and `dlq retry`.
 
 The record is appended to the group's retry topic for attempt 0, such as `orders.billing.retry-0`. Each subscription
 reads its retry topics by a pattern, also without `retry=`, and no other group reads them.

@@ -13,8 +13,6 @@ Commands and workers of different versions exchange reports, so their names and 
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.earlier_paths import keep_import_paths
-
 if TYPE_CHECKING:
     from redbroker.security.permissions import Permission
 
@@ -46,6 +44,3 @@ class ReportRequest(NamedTuple):
     allows: Callable[[Permission, str], bool] = allow_all
     options: Mapping[str, str] = {}
     """Further arguments of some reports, for example to select a page of a list."""
-
-
-keep_import_paths(__path__)

@@ -8,7 +8,6 @@ from redbroker.app.calls.hooks import Hooks
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.encoding import as_bytes, encode_parts
 from redbroker.base.client_names import UNNAMED
-from redbroker.client.errors import UndeclaredTypeError
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
@@ -142,9 +141,7 @@ class Declarations:
         typed_topic = self.topics.get(topic)
         if typed_topic is not None:
             return typed_topic.encode(key, value)
-        return encode_parts(
-            topic, key, value, encode_key=as_bytes, encode_value=as_bytes, error_class=UndeclaredTypeError
-        )
+        return encode_parts(topic, key, value, encode_key=as_bytes, encode_value=as_bytes)
 
     @property
     def application_id(self) -> str:

@@ -16,7 +16,6 @@ from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
 from redbroker.client.config import warn_once
-from redbroker.client.errors import SerializationError
 from redbroker.client.serializers import decode_record
 from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.client.values.any_value import ANY
@@ -236,7 +235,6 @@ class TypedTopic[K = bytes, V = bytes]:
             value,
             encode_key=self._key_serde.encode,
             encode_value=self._value_serde.encode,
-            error_class=SerializationError,
         )
 
     def decode(self, record: ConsumerRecord) -> ConsumerRecord:

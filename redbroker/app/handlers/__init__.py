@@ -17,7 +17,3 @@ group_start.py, former_name.py            what a group checks before it reads; `
 
 The inbox, with `is_new` and its warnings, is in `features/outbox/inbox.py`.
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import Any, Literal, TypedDict
 
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler, is_context_annotation
@@ -297,11 +297,3 @@ class Subscription:
     def has_work_in(self, name: str) -> bool:
         """Return whether `name` is a retry topic of this subscription, even one for more attempts than it has now."""
         return re.fullmatch(build_retry_pattern(self.topic.name, self.group), name) is not None
-
-    if not TYPE_CHECKING:  # otherwise type checkers would accept each misspelt attribute
-
-        def __getattr__(self, name: str) -> Any:
-            """Return an option, which programs of 0.7.0 read as an attribute: `app.subscriptions[0].retry`."""
-            if name in SubscribeOptions.__annotations__:
-                return self.options[name]
-            return object.__getattribute__(self, name)  # raises the usual error, or that of a property

@@ -464,6 +464,3 @@ def _list_job_records(jobs: Sequence[DelayedJob]) -> list[EncodedRecord]:
 def _still_committing_error() -> KafkaError:
     """Return the error for a commit that has not ended within its time limit."""
     return KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The server has not committed the transaction yet.")
-
-
-Outbox = ResultBuffer  # its name in 0.7.0

@@ -57,9 +57,8 @@ def encode_parts(
     value: Any,
     encode_key: Callable[[Any], bytes | None],
     encode_value: Callable[[Any], bytes | None],
-    error_class: type[SerializationError],
 ) -> tuple[bytes | None, bytes | None]:
-    """Return key and value as bytes. If that fails, raise an `error_class` that says which of the two is wrong."""
+    """Return key and value as bytes. If that fails, raise a `SerializationError` that says which is wrong."""
     part = "key"
     try:
         key_bytes = encode_key(key)
@@ -67,7 +66,7 @@ def encode_parts(
         return key_bytes, encode_value(value)
     except (Exception, CancelledError, SystemExit) as error:  # all that a serializer of the user may raise
         message = f"The {part} of a record for {topic} is wrong: {str(error) or type(error).__name__}"
-        raise error_class(ErrorCode.INVALID_RECORD, message, ProducerRecord(topic, value, key)) from error
+        raise SerializationError(ErrorCode.INVALID_RECORD, message, ProducerRecord(topic, value, key)) from error
 
 
 def as_bytes(value: Any) -> bytes | None:

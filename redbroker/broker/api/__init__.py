@@ -28,7 +28,6 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.earlier_paths import keep_import_paths
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api_index import INDEX
 from redbroker.broker.requests.admin import format_error_message
@@ -53,7 +52,6 @@ __all__ = [
     "load_core_apis",
 ]
 
-keep_import_paths(__path__)
 
 Handler = Callable[[Any, "RequestContext"], Awaitable[Any]]
 ErrorResponse = Callable[[Any, KafkaError, int], Any]

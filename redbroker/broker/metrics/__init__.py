@@ -1,5 +1,1 @@
 """The metrics that a worker exports."""
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

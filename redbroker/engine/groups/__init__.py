@@ -9,7 +9,3 @@ lag.py, due.py                how far a group is behind, and how much of that wa
 deleted_unread.py             stores what a group has lost unread. `../janitor/unread.py` decides what counts as such
 renames.py                    which groups were renamed
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

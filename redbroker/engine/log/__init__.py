@@ -7,7 +7,3 @@ watermark.py                    up to where enough copies have the records
 partition.py, partitions.py     what a process knows of each partition
 loss_watch.py, lost_writes.py   notice that Redis has lost records: any, and those of this process
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

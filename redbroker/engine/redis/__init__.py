@@ -11,7 +11,3 @@
 single server over a new connection. `replicas.py` and the modules named after it count the replicas. `embedded.py`
 starts a server.
 """
-
-from redbroker.base.earlier_paths import keep_import_paths
-
-keep_import_paths(__path__)

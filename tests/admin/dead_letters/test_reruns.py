@@ -89,7 +89,7 @@ def test_a_login_reruns_and_repairs_for_one_group(teams: Teams) -> None:
         billing.wait_for_calls(1)
         topics = succeed(teams.redis, "topic list --format json")
         assert "inbox" in succeed(alice, "group rerun a.billing a.orders 0:0 --dry-run --force")
-        preview = succeed(alice, "dlq resend a.dead --all --only-failed-group --dry-run")
+        preview = succeed(alice, "dlq retry a.dead --all --dry-run")
         assert "1 to the group a.billing" in preview
         assert "permission" in teams.user("bob").error("group rerun a.billing a.orders 0:0 --yes")
         assert "no record a.orders:0:1" in alice.error("group rerun a.billing a.orders 0:1 --yes")
@@ -99,7 +99,7 @@ def test_a_login_reruns_and_repairs_for_one_group(teams: Teams) -> None:
         succeed(alice, "group rerun a.billing a.orders 0:0 --yes --force")  # the commit may be pending
         billing.wait_for_calls(2)
         correction = teams.file("correction", "milk")
-        succeed(alice, "dlq resend a.dead 0:0 --only-failed-group --yes --value", correction)
+        succeed(alice, "dlq retry a.dead 0:0 --yes --value", correction)
         billing.wait_for_calls(3)
     assert billing.calls == [(value, "a.orders:0", 1) for value in (b"tea", b"tea", b"milk")]
     assert succeed(teams.redis, "consume a.orders") == "tea\n"
@@ -149,7 +149,7 @@ def test_a_service_on_the_topic_of_another_team_gets_a_topic_that_it_may_read(te
         assert format_group_retry_topic(topic, group, attempt=0) in output
         shop.wait_for_calls(2)
         bury(teams, f"{group}.dlq", topic, group)
-        succeed(teams.user("alice"), f"dlq resend {group}.dlq --all --only-failed-group --yes")
+        succeed(teams.user("alice"), f"dlq retry {group}.dlq --all --yes")
         shop.wait_for_calls(3)
 
 
@@ -170,7 +170,7 @@ def test_a_record_waits_for_a_stopped_service_that_begins_at_the_end(teams: Team
     bury(teams, "visits.dlq", "visits", "count")
     waits = "Records wait in visits.count.retry-0"
     assert waits in succeed(teams.redis, "group rerun count visits:0:0 --yes")
-    assert waits in succeed(teams.redis, "dlq resend visits.dlq --all --only-failed-group --yes")
+    assert waits in succeed(teams.redis, "dlq retry visits.dlq --all --yes")
     second = Service(teams, "visits", "count", auto_offset_reset="latest")
     with running(second.app):
         second.wait_for_calls(2)
@@ -186,7 +186,7 @@ def test_dead_letters_stay_open_if_their_group_would_not_read_them(teams: Teams)
     with running(viewer.app), running(consumer) as portal:
         portal.call(anext, aiter(consumer))
         viewer.wait_for_calls(1)
-        error = teams.redis.error("dlq resend clicks.dlq --all --only-failed-group --yes")
+        error = teams.redis.error("dlq retry clicks.dlq --all --yes")
     for reason in ("plain reads no retry topics", "no group gone", "viewer does not read clicks", "names no group"):
         assert reason in error
     assert "resend 1 record " in succeed(teams.redis, "dlq resend clicks.dlq --all --dry-run")
@@ -209,7 +209,7 @@ def test_a_job_returns_to_its_queue(teams: Teams) -> None:
     app.queue("mails")
     with running(app.sending()):
         bury(teams, "mails.dlq", "mails", "mails")
-    assert "1 to mails\n" in succeed(teams.redis, "dlq resend mails.dlq --all --only-failed-group --yes")
+    assert "1 to mails\n" in succeed(teams.redis, "dlq retry mails.dlq --all --yes")
     assert "is a job" in teams.redis.error("group rerun mails mails 0:0 --yes")
 
 

@@ -40,7 +40,7 @@ def test_records_wait_for_a_stopped_service_where_its_login_may_read(teams: Team
     with running(first.app):
         first.wait_for_calls(3)
     bury(teams, "later.dlq", "b.later", "a.stopped")
-    succeed(teams.redis, "dlq resend later.dlq --all --only-failed-group --yes")
+    succeed(teams.redis, "dlq retry later.dlq --all --yes")
     stopped = Service(teams, "b.later", "a.stopped", has_login=True)
     with running(stopped.app):
         stopped.wait_for_calls(1)

@@ -509,7 +509,7 @@ def test_retries_and_dead_letters_follow_through_workers(teams: Teams) -> None:
     assert (service.attempts[0], service.groups[1]) == ([1], "a.new")
     [dead_letter] = alice.json("dlq list a.fees.dead")
     assert dead_letter["group"] == alice.json("dlq show a.fees.dead")["group"] == "a.new"
-    alice.out("dlq resend a.fees.dead --all --only-failed-group --yes")
+    alice.out("dlq retry a.fees.dead --all --yes")
     asyncio.run(run_until(service.build("a.new"), lambda: service.groups[0] == "a.new"))
 
 

@@ -183,8 +183,8 @@ async def test_passing_on_the_id_to_the_same_topic_warns_once(
     assert count_warnings(caplog, "leave out outbox-id") == int(keeps_id)
 
 
-async def resend(server: Server, *arguments: str) -> None:
-    result = await asyncio.to_thread(own_process, "dlq", "resend", *arguments, "--yes", storage_url=server.unix_url)
+async def run_dlq(server: Server, *arguments: str) -> None:
+    result = await asyncio.to_thread(own_process, "dlq", *arguments, "--yes", storage_url=server.unix_url)
     assert result.code == 0, result.err
 
 
@@ -217,13 +217,13 @@ async def test_a_resent_record_is_its_original_until_it_is_corrected(
     async with app:
         await orders.send("first", key="k", headers={"trace": "abc"})
         await until(lambda: len(answers["dead"]) == 1)
-        await resend(valkey, "dead", "--all")
+        await run_dlq(valkey, "resend", "dead", "--all")
         await until(lambda: len(answers["dead"]) == 2)
-        await resend(valkey, "dead", "--all")
+        await run_dlq(valkey, "resend", "dead", "--all")
         await until(lambda: len(answers["dead"]) == 3)
-        await resend(valkey, "dead", "0:2", "--value", str(correction))
+        await run_dlq(valkey, "resend", "dead", "0:2", "--value", str(correction))
         await until(lambda: len(answers["dead"]) == 4)
-        await resend(valkey, "dead", "--all")
+        await run_dlq(valkey, "resend", "dead", "--all")
         await until(lambda: len(answers["dead"]) == len(answers["copies"]) == 5)
     assert answers["orders"] == [True, False, False, False, False, False, True, False, False, False]
     assert answers["copies"] == answers["dead"] == [True] * 5
@@ -250,7 +250,7 @@ async def test_skipping_a_dead_letter_that_was_sent_back_to_its_group_is_a_warni
     async with app:
         await orders.send("first")
         await until(lambda: len(dead_letters) == 1)
-        await resend(valkey, "dead", "--all", "--only-failed-group")
+        await run_dlq(valkey, "retry", "dead", "--all")
         await until(lambda: len(dead_letters) == 2)
     assert answers == [True, False]
     assert count_warnings(caplog, "a retry or a resent dead letter") == 1
@@ -276,7 +276,7 @@ async def test_the_option_inbox_skips_a_resent_record_without_a_warning(
     async with app:
         await orders.send("first")
         await until(lambda: len(dead_letters) == 1)
-        await resend(valkey, "dead", "--all")
+        await run_dlq(valkey, "resend", "dead", "--all")
         await orders.send("second")
         await until(lambda: "second" in billed)
     assert billed == ["first", "second"]
@@ -300,9 +300,9 @@ async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -
     async with app:
         await work.send()
         await until(lambda: len(dead_letters) == 1)
-        await resend(valkey, "work.dlq", "--all")
+        await run_dlq(valkey, "resend", "work.dlq", "--all")
         await until(lambda: len(dead_letters) == 2)
-        await resend(valkey, "work.dlq", "--all")
+        await run_dlq(valkey, "resend", "work.dlq", "--all")
         await until(lambda: len(dead_letters) == 3)
     assert answers == [(True, []), (False, []), (False, [])]
 

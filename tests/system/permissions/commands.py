@@ -62,7 +62,7 @@ def list_commands() -> list[Action]:
         run_command("queue delete a.jobs --yes", to_delete),
         run_command("queue redrive a.jobs --yes", to_redrive_a)._replace(is_whole=False),
         redrive_with_stray_letter(to_redrive_b),
-        run_command("dlq resend a.jobs.dlq --all --only-failed-group --yes", to_redrive_a)._replace(is_whole=False),
+        run_command("dlq retry a.jobs.dlq --all --yes", to_redrive_a)._replace(is_whole=False),
         run_command("dlq dismiss a.jobs.dlq --all --yes", on_topics("read write", "a.jobs.dlq")),
         run_command("group seek a.jobs --to start --yes", to_cancel(name)),
         run_command("group seek a.jobs --to end --yes", to_cancel(name)),

@@ -231,7 +231,7 @@ async def test_what_only_workers_refuse_runs_directly_with_a_warning(
 @pytest.mark.parametrize(
     ("options", "send_error", "outbox_error"),
     [
-        ({"at": "tomorrow"}, AttributeError, AttributeError),
+        ({"at": "tomorrow"}, ValueError, ValueError),
         ({"headers": 5}, SerializationError, TypeError),
         ({"headers": 5, "delay": 1}, TypeError, TypeError),
         ({"key": "\ud800"}, UnicodeEncodeError, SerializationError),
