@@ -19,20 +19,6 @@ route:
 inhibit_rules:
   - source_matchers:
       - system=redbroker
-      - alertname=AppBuriesOften
-    target_matchers:
-      - system=redbroker
-      - alertname=~"AppRetriesOften"
-    equal: [cluster, workers_namespace, group]
-  - source_matchers:
-      - system=redbroker
-      - alertname=AppBuriesRecords
-    target_matchers:
-      - system=redbroker
-      - alertname=~"AppBuriesOften"
-    equal: [cluster, workers_namespace, group]
-  - source_matchers:
-      - system=redbroker
       - alertname=AppDown
     target_matchers:
       - system=redbroker

@@ -25,14 +25,13 @@ class Cause(NamedTuple):
     """An alert that explains another one. While it fires, Alertmanager sends no notification of the other.
 
     Both must have equal values of the labels in `same`. `only` is a matcher that the other alert must fit, and `when`
-    one that the cause must fit. A cause is prolonged beyond its symptoms, unless its query `ends_last` anyway.
+    one that the cause must fit. A cause is prolonged beyond its symptoms.
     """
 
     alert: str
     same: tuple[str, ...] = ()
     only: str = ""
     when: str = ""
-    ends_last: bool = False
 
 
 class Alert(NamedTuple):
@@ -232,6 +231,12 @@ QUEUES = f'({WAITING} or redbroker_problem{{subject="queue"}} or {select_firing(
 PUNCTUAL_GROUPS = f"(redbroker_group_lag_records and on () {KNOWN} unless on (group) {select(LATE_WORK)})"
 KAFKA_LETTERS = 'name=~"dlq[.].+"'
 SDK_LETTERS = 'name!~"dlq[.].+"'
+BURYING_GROUPS = (
+    "(10 * sum by (group) (rate(redbroker_client_records_dead_total[10m]))"
+    " > sum by (group) (rate(redbroker_client_records_retried_total[10m]))"
+    f" and on (group) ({select('dead_letters')} or {select_firing('AppBuriesRecords')}))"
+)
+"""The groups whose retries often end as dead letters, which have an alert of their own."""
 
 ALERTS = [
     Alert("WorkerDown", f"up{{{JOB}}} == 0", "1m", "critical", "Worker {{ $labels.instance }} cannot be scraped."),
@@ -763,22 +768,10 @@ ALERTS = [
     Alert(
         "AppBuriesRecords",
         hold_and_repeat("AppBuriesRecords", select("dead_letters", f"{SDK_LETTERS}, {HAS_GROUP}"), READER)
-        + f" or ({events('redbroker_client_records_dead_total', READER)})"
-        f" unless on (group) ({recall('dead_letters')} unless on (group) {select('dead_letters', KAFKA_LETTERS)})",
+        + f" or ({events('redbroker_client_records_dead_total', READER)}) unless on (group) {recall('dead_letters')}",
         "0m",
         "warning",
         "Group {{ $labels.group }} has sent records of {{ $labels.topic }} to a dead-letter topic.",
-    ),
-    Alert(
-        "AppBuriesOften",
-        # It lets AppBuriesRecords silence AppRetriesOften, but only while new dead letters explain the retries.
-        "10 * sum by (group) (rate(redbroker_client_records_dead_total[10m]))"
-        " > (sum by (group) (rate(redbroker_client_records_retried_total[10m])) > 0)"
-        f" and on (group) {select_firing('AppBuriesRecords')}",
-        "0m",
-        "warning",
-        "The retries of group {{ $labels.group }} often end as dead letters.",
-        causes=(Cause("AppBuriesRecords", SAME_GROUP, ends_last=True),),
     ),
     Alert(
         "AppSkipsRecords",
@@ -807,16 +800,12 @@ ALERTS = [
         "AppRetriesOften",
         "sum by (group, topic) (rate(redbroker_client_records_retried_total[7m]))"
         " / (sum by (group, topic) (rate(redbroker_client_records_retried_total[7m]))"
-        " + sum by (group, topic) (rate(redbroker_client_records_handled_total[7m]))) > 0.1",
+        " + sum by (group, topic) (rate(redbroker_client_records_handled_total[7m]))) > 0.1"
+        f" unless on (group) {BURYING_GROUPS}",
         "10m",
         "warning",
         "{{ $value | humanizePercentage }} of handler calls of {{ $labels.group }} for {{ $labels.topic }} fail.",
-        causes=(
-            *redis_fails(),
-            Cause("AppStalls", SAME_GROUP),
-            KEY_WAITS,
-            Cause("AppBuriesOften", SAME_GROUP, ends_last=True),
-        ),
+        causes=(*redis_fails(), Cause("AppStalls", SAME_GROUP), KEY_WAITS),
     ),
     Alert(
         "AppCannotSend",

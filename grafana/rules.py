@@ -21,7 +21,7 @@ HERE = Path(__file__).parent
 RULE = HERE.parent / "deploy" / "kubernetes" / "options" / "monitoring" / "alerts.yaml"
 GENERATED = "# Generated from grafana/alerts.py by `python -m grafana`.\n"
 RUNBOOK = "docs/guides/runbooks.md#"
-CAUSE_NAMES = {cause.alert for alert in ALERTS for cause in alert.causes if not cause.ends_last}
+CAUSE_NAMES = {cause.alert for alert in ALERTS for cause in alert.causes}
 CAUSE_OUTLASTS = "3m"
 """A cause fires so much longer than its query has a result, so that its symptoms end first."""
 STORAGE_NAMES = {cause.alert for cause in redis_fails()}

@@ -265,10 +265,6 @@ INCIDENTS = {
         ["AppCannotSend instance=a", "RequestErrors", "ProblemsUnknown"],
     ),
     "no failovers": (["NoLeadingVoter", "AppDown"], ["ClusterAtRisk kind=voters severity=critical"]),
-    "retries end as dead letters": (
-        ["AppBuriesRecords group=g", "AppRetriesOften group=other"],
-        ["AppBuriesOften group=g", "AppRetriesOften group=g"],
-    ),
     "two outboxes": (
         ["OutboxBehind instance=a", "ServiceOutboxBehind name=stopped severity=warning"],
         ["ServiceOutboxBehind name=a severity=critical"],

@@ -10,7 +10,6 @@ from redbroker.metrics import format_labels
 from tests.grafana.test_alerts import check_firing
 from tests.support.firing import RULES, evaluate_rules, list_firing
 from tests.support.installations import share_prometheus
-from tests.system.faults.versions import find_commit, git
 
 pytestmark = pytest.mark.slow
 
@@ -183,8 +182,13 @@ def test_stopped_failovers_are_no_stopped_writes() -> None:
     assert (alert["alertname"], alert["severity"]) == ("ClusterAtRisk", "critical")
 
 
-RELEASE_0_10 = "80b0c160"
-EXPLAINING_KINDS = ("crashed", "crash_loop", "outage", "waiting_keys")
+ALERTS_BY_CAUSE = {
+    "crashed": "ServiceCrashed",
+    "crash_loop": "ServiceKeepsCrashing",
+    "outage": "ServiceHasOutage",
+    "waiting_keys": "AppKeyWaits",
+}
+"""The kinds of problems that explain a lag, and take its place in the list."""
 
 
 def build_series(problems: dict[str, str], dlq: str = "t.dlq", **metrics: str) -> dict[str, str]:
@@ -203,32 +207,60 @@ TROUBLES = {
         f"slow with {kind}": build_series(
             {"behind": "1x7 stale " * 3, kind: "stale _x7 1 " * 3}, group_committed_offset="0+9x30", **LAG
         )
-        for kind in EXPLAINING_KINDS
+        for kind in ALERTS_BY_CAUSE
     },
     **{
         f"group with {kind}": build_series({kind: "1x30"}, group_committed_offset="0x30", **LAG)
-        for kind in (*EXPLAINING_KINDS, "behind")
+        for kind in (*ALERTS_BY_CAUSE, "behind")
     },
     **{
         f"queue with {kind}": build_series({kind: "1x30"}, share_waiting_seconds="3600x30", **LAG)
-        for kind in EXPLAINING_KINDS
+        for kind in ALERTS_BY_CAUSE
     },
     "dlq named as in Kafka": build_series(DEAD_LETTERS, dlq="dlq.x", client_records_dead_total="0x15 1x14"),
     "one dead letter": build_series(DEAD_LETTERS, client_records_dead_total="0x15 1x14", **RETRIES),
     "many dead letters": build_series(DEAD_LETTERS, client_records_dead_total="0+50x30", **RETRIES),
+    "many dead letters, named as in Kafka": build_series(
+        DEAD_LETTERS, dlq="dlq.x", client_records_dead_total="0+50x30", **RETRIES
+    ),
+    "many dead letters, not in the list": build_series({}, client_records_dead_total="0+50x30", **RETRIES),
 }
 
 
-@pytest.mark.needs("git")
-@pytest.mark.parametrize("trouble", TROUBLES)
-def test_real_trouble_fires_each_alert_of_0_10_with_its_labels(tmp_path: Path, trouble: str) -> None:
-    released_rules = tmp_path / "alerts.yml"
-    released_rules.write_bytes(git("show", f"{find_commit(RELEASE_0_10)}:grafana/alerts.yml").stdout)
-    released_alerts = evaluate_rules(released_rules, TROUBLES[trouble], step_s=60, after_s=1_380)
-    alerts = evaluate_rules(RULES, TROUBLES[trouble], step_s=60, after_s=1_380)
-    assert released_alerts
-    assert [alert for alert in released_alerts if alert not in alerts] == []
-    assert any(alert["alertname"] == "AppBuriesOften" for alert in alerts) == (trouble == "many dead letters")
+def list_alert_names(series: dict[str, str]) -> set[str]:
+    return {alert["alertname"] for alert in evaluate_rules(RULES, series, step_s=60, after_s=1_380)}
+
+
+@pytest.mark.parametrize("kind", ALERTS_BY_CAUSE)
+def test_a_lag_alerts_although_its_problem_changes_its_kind_for_moments(kind: str) -> None:
+    assert {"GroupLagsBehind", "AppLagsBehind"} <= list_alert_names(TROUBLES[f"slow with {kind}"])
+
+
+@pytest.mark.parametrize(
+    ("trouble", "symptoms"),
+    [
+        ("group", {"GroupLagsBehind", "GroupStandsStill", "AppLagsBehind"}),
+        ("queue", {"QueueFallsBehind", "AppLagsBehind"}),
+    ],
+)
+@pytest.mark.parametrize("kind", ALERTS_BY_CAUSE)
+def test_a_lag_alerts_beside_its_cause(kind: str, trouble: str, symptoms: set[str]) -> None:
+    assert list_alert_names(TROUBLES[f"{trouble} with {kind}"]) == {ALERTS_BY_CAUSE[kind], *symptoms}
+
+
+@pytest.mark.parametrize(
+    ("trouble", "expected"),
+    [
+        ("group with behind", {"GroupLagsBehind", "GroupStandsStill", "AppLagsBehind"}),
+        ("dlq named as in Kafka", {"DeadLettersArrive"}),
+        ("one dead letter", {"AppBuriesRecords", "AppRetriesOften"}),
+        ("many dead letters", {"AppBuriesRecords"}),
+        ("many dead letters, named as in Kafka", {"DeadLettersArrive"}),
+        ("many dead letters, not in the list", {"AppBuriesRecords"}),
+    ],
+)
+def test_a_trouble_has_only_its_own_alerts(trouble: str, expected: set[str]) -> None:
+    assert list_alert_names(TROUBLES[trouble]) == expected
 
 
 @pytest.mark.parametrize("trouble", TROUBLES)

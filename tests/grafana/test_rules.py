@@ -1,4 +1,4 @@
-"""Users route and silence by the labels of released alerts. Those of 0.11 stay as they are, also in Kubernetes."""
+"""Users route and silence by the labels of alerts. Those of the last release stay as they are, also in Kubernetes."""
 
 import json
 import re
@@ -12,11 +12,12 @@ from tests.grafana.test_panels import FIRING
 from tests.grafana.test_problem_queries import ALERTS_BY_PROBLEM, KNOWN, format_problem
 from tests.support.firing import RULES, evaluate_rules
 from tests.support.installations import add_labels, place
+from tests.system.earlier.releases import RELEASES
 from tests.system.faults.versions import find_commit, git
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("git")]
 
-RELEASE_0_11 = "4305c641"
+LAST_RELEASE = list(RELEASES.values())[-1]
 
 
 def list_alerts(folder: Path, rules: str, names: set[str], series: Mapping[str, str], minute: int) -> list[str]:
@@ -26,19 +27,18 @@ def list_alerts(folder: Path, rules: str, names: set[str], series: Mapping[str, 
     file = folder / "alerts.yml"
     file.write_text(json.dumps({"groups": [{"name": "one", "rules": own_rules}]}))
     alerts = evaluate_rules(file, series, step_s=60, after_s=60 * minute)
-    if "workers_namespace" in rules:
-        assert {alert.pop("workers_namespace") for alert in alerts} == {"platform"}
+    assert {alert["workers_namespace"] for alert in alerts} == {"platform"}
     return sorted(json.dumps(alert, sort_keys=True) for alert in alerts)
 
 
 def compare_with_release(folder: Path, names: set[str], series: Mapping[str, str], minute: int) -> None:
-    """Assert that these alerts fire as in 0.11, if workers and services have namespaces of their own."""
+    """Assert that these alerts fire as in the last release, if workers and services have namespaces of their own."""
     scraped = {}
     for name, values in series.items():
         job = "redbroker-apps" if re.search("redbroker_(client|streams)_", name) else "redbroker"
         scraped[name if "job=" in name else add_labels(name, f'job="{job}"')] = values
     placed = place(scraped, 'namespace="platform"', services='namespace="shop"')
-    released_rules = git("show", f"{find_commit(RELEASE_0_11)}:grafana/alerts.yml").stdout.decode()
+    released_rules = git("show", f"{find_commit(LAST_RELEASE)}:grafana/alerts.yml").stdout.decode()
     released_alerts = list_alerts(folder, released_rules, names, placed, minute)
     assert released_alerts
     assert list_alerts(folder, RULES.read_text(), names, placed, minute) == released_alerts
@@ -50,6 +50,6 @@ def test_an_alert_keeps_its_labels(tmp_path: Path, alert: str, lines: list[str],
 
 
 def test_the_alerts_of_problems_keep_their_labels(tmp_path: Path) -> None:
-    names = set(" ".join(ALERTS_BY_PROBLEM.values()).split()) - {"ServiceLeavesWork"}
+    names = set(" ".join(ALERTS_BY_PROBLEM.values()).split())
     series = dict.fromkeys([KNOWN, *map(format_problem, ALERTS_BY_PROBLEM)], "1x20")
     compare_with_release(tmp_path, names, series, minute=15)
