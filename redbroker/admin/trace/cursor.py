@@ -58,7 +58,7 @@ def decode_cursor(query: Query, string: str) -> list[PartitionCursor]:
     """Return what `encode_cursor` was given. Raises `UsageError` if the string is damaged, or is of another query."""
     query_hash = _hash_query(query)
     error = UsageError("This cursor is damaged, or belongs to another trace; fix: begin the trace again, without it.")
-    if not string.startswith(query_hash):
+    if not string.startswith(query_hash) or "+" in string or "/" in string:  # URL-safe Base64 has neither
         raise error
     decompressor = zlib.decompressobj()
     try:

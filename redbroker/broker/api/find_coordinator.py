@@ -8,9 +8,8 @@
   error code.
 """
 
-from base64 import urlsafe_b64decode
+import re
 from typing import Any
-from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
@@ -116,13 +115,7 @@ def is_share_partition(key: str) -> bool:
 
 def is_topic_id(string: str) -> bool:
     """Return True for 22 characters of URL-safe base64 without padding, which is how Kafka writes topic ids."""
-    if len(string) != 22:
-        return False
-    try:
-        UUID(bytes=urlsafe_b64decode(string + "=="))
-    except ValueError:
-        return False
-    return True
+    return re.fullmatch(r"[A-Za-z0-9_-]{22}", string) is not None
 
 
 def build_error_fields(error: KafkaError) -> dict[str, Any]:

@@ -11,7 +11,7 @@ mirror keeps renewing a heartbeat (`MirrorSigns`) for each of its topics, so the
 import asyncio
 import logging
 import time
-from base64 import urlsafe_b64decode
+from base64 import b64decode
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
@@ -452,7 +452,7 @@ class Mirror:
             configs[SOURCE_CONFIG] = f"{self._source.servers} {kafka_id}"
             topic = await self._engine.topics.create(name, partition_count, configs)
             log.info("Topic %s is new, with %s.", name, format_count(partition_count, "partition"))
-        elif topic.id == UUID(bytes=urlsafe_b64decode(kafka_id + "==")):  # Kafka's ids are base64 without padding
+        elif topic.id == UUID(bytes=b64decode(kafka_id + "==", validate=True)):
             raise UsageError(f"{self._source.servers} is RedBroker itself, with the same storage")
         elif not topic.mirrored_id:
             self._reject(name, "it exists here and is no mirror. fix: if it is not needed, delete it and start again")

@@ -112,6 +112,7 @@ class Source:
     async def load_topic_ids(self, names: Iterable[str]) -> dict[str, str | KafkaError]:
         """Return the id or the error of each topic.
 
+        An id is Base64 without padding. librdkafka writes it with `+` and `/`, where Kafka's tools have `-` and `_`.
         A topic that is created again has another id. Kafka before 2.8 has no ids.
         """
         names = list(names)

@@ -177,7 +177,8 @@ def _parse_string(cls: type, text: str, label: str) -> Any:
 
 def _parse_base64(text: str, label: str) -> bytes:
     """Decode Base64 with the usual alphabet, or with that for URLs, which pydantic writes."""
+    standard_text = text.replace("-", "+").replace("_", "/")
     try:
-        return base64.b64decode(text, altchars=b"-_", validate=True)
+        return base64.b64decode(standard_text, validate=True)
     except ValueError:
         raise MismatchError(f"{label} has bytes, so it must be Base64") from None

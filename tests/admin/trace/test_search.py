@@ -296,7 +296,7 @@ async def test_a_wrong_cursor_is_refused(engine: Engine) -> None:
     await append(engine, await engine.topics.create("orders", 1), 0, build_keyed(KEY))
     cluster = OverRedis(engine)
     cursor = (await begin(cluster)).cursor
-    for wrong_cursor in ("", "x", cursor[:-3], cursor[:8], cursor[:8] + "ä", cursor[:20] + cursor[24:]):
+    for wrong_cursor in ("", "x", cursor[:-3], cursor[:8], cursor + "+", cursor[:8] + "ä", cursor[:20] + cursor[24:]):
         with pytest.raises(UsageError, match="begin the trace again"):
             await begin(cluster, wrong_cursor)
     with pytest.raises(UsageError, match="another trace"):

@@ -41,6 +41,8 @@ async def test_transactional_ids_have_a_coordinator_too(worker: DirectWorker) ->
         (1, 2, SHARE_KEY, ErrorCode.INVALID_REQUEST),
         (5, 2, SHARE_KEY, ErrorCode.INVALID_REQUEST),
         (6, 2, SHARE_KEY, ErrorCode.NONE),
+        (6, 2, "group:AAAAAAAAAAAAAAAAAAA-_A:0", ErrorCode.NONE),
+        (6, 2, "group:AAAAAAAAAAAAAAAAAAA+/A:0", ErrorCode.INVALID_REQUEST),
         (6, 2, "group:not-an-id:0", ErrorCode.INVALID_REQUEST),
         (6, 2, ":AAAAAAAAAAAAAAAAAAAAAA:0", ErrorCode.INVALID_REQUEST),
         (6, 2, "group", ErrorCode.INVALID_REQUEST),

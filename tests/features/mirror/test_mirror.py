@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
 from typing import Any
+from uuid import UUID
 
 import pytest
 from confluent_kafka import Consumer, Producer
@@ -192,6 +193,16 @@ async def test_many_new_topics_are_assigned_together(
     finally:
         await source.close()
     assert (added, assigned) == ([0] * 12, [12])
+
+
+async def test_a_cluster_does_not_mirror_itself(
+    running_kafka: Kafka, there: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic_id = UUID("00fbefbe-ffff-4fff-bfff-ffffffffffff")  # its Base64 has both digits in which the alphabets differ
+    monkeypatch.setattr("redbroker.engine.metadata.topics.new_topic_id", lambda: topic_id)
+    await there.topics.create("orders", 1)
+    with pytest.raises(UsageError, match="is RedBroker itself"):
+        await finish(running_kafka.storage, running_kafka)
 
 
 async def test_a_finished_mirror_has_the_same_records_offsets_and_configs(

@@ -55,6 +55,12 @@ def test_shown_json_is_encoded_to_the_same_bytes(field_type: Any, value: Any) ->
     assert encode_json(schema, _build_reader(schema)(data).json, b"") == data
 
 
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("encoded", [b"+/8A", b"-_8A"])
+def test_bytes_can_have_either_alphabet_of_base64(encoded: bytes) -> None:
+    assert encode_json(make_schema("bytes"), b'{"field": "%b"}' % encoded, b"") == write("bytes", b"\xfb\xff\0")
+
+
 def test_a_record_of_a_union_is_not_guessed() -> None:
     with pytest.raises(ValueError, match='can be Paid or Refunded, so add "-type"'):
         encode_json(make_schema(EVENTS), b'{"field": {"id": 1}}', b"")
