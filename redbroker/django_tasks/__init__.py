@@ -7,8 +7,10 @@ redbroker run redbroker.django_tasks:default    # the app of each backend has it
 
 from typing import TYPE_CHECKING
 
+from django import tasks
+from django.conf import settings
+
 from redbroker.django_tasks.backend import Backend
-from redbroker.django_tasks.framework import settings, tasks
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:

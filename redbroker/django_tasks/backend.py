@@ -11,8 +11,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
+from importlib import import_module
 from typing import Any
 from weakref import WeakKeyDictionary
+
+from django import db
+from django.apps import apps
+from django.conf import settings
+from django.core import checks
+from django.db import transaction
+from django.tasks import base, exceptions, signals
+from django.tasks.backends.base import BaseTaskBackend
+from django.utils.module_loading import module_has_submodule
+from django.utils.timezone import now
 
 from redbroker import MODULE_BY_NAME
 from redbroker.app.app import RedBroker
@@ -20,18 +31,6 @@ from redbroker.app.retries import Retry
 from redbroker.base.error_text import format_traceback
 from redbroker.base.errors import KafkaError
 from redbroker.base.own_code import mark_as_own
-from redbroker.django_tasks.framework import (
-    backends,
-    base,
-    checks,
-    db,
-    exceptions,
-    import_tasks,
-    now,
-    settings,
-    signals,
-    transaction,
-)
 from redbroker.django_tasks.results import build_task_result
 from redbroker.engine.storage_url import is_kafka
 from redbroker.features.jobs.app.job import PROGRESS_BYTES_MAX, Job, TryAgain
@@ -67,7 +66,7 @@ OUTBOXES = WeakKeyDictionary[RedBroker, Outbox]()
 """The outboxes of the apps whose backends have the option `outbox`."""
 
 
-class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
+class Backend(BaseTaskBackend):  # type: ignore[misc]
     """Runs Django's tasks as jobs of RedBroker. Name it as `BACKEND` in the setting TASKS."""
 
     supports_defer = True
@@ -261,9 +260,21 @@ def _to_queue_priority(task_priority: int) -> Priority:
 
 def _discover_tasks() -> None:
     """Import the project's tasks into `TASKS`: also those of other backends, for `task.using(backend=…)`."""
-    for candidate in import_tasks():
+    for candidate in _import_task_modules():
         if issubclass(type(candidate), base.Task):  # `isinstance` would load lazy objects
             TASKS.setdefault(candidate.module_path, candidate)
+
+
+def _import_task_modules() -> list[Any]:
+    """Import the URLs with their views, and the module `tasks` of each app. Return what these modules contain."""
+    if urls := getattr(settings, "ROOT_URLCONF", None):
+        import_module(urls)
+    members: list[Any] = []
+    for app in apps.get_app_configs():
+        if module_has_submodule(app.module, "tasks"):
+            module = import_module(f"{app.name}.tasks")
+            members += vars(module).values()
+    return members
 
 
 def _format_class_path(error_class: type) -> str:

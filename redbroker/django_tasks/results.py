@@ -11,8 +11,9 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
+from django.tasks import base
+
 from redbroker import MODULE_BY_NAME
-from redbroker.django_tasks.framework import base
 from redbroker.features.jobs.app.sent_job import JobStatus
 
 STATES = {"running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILED"}

@@ -1,7 +1,4 @@
-"""The backend for Django's tasks, in a project.
-
-Before Python 3.12 it uses the backport; `make test-newest-versions` has Django 6.
-"""
+"""The backend for Django's tasks, in a project."""
 
 import os
 import subprocess

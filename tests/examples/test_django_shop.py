@@ -44,7 +44,7 @@ except KafkaError:
     print(time.monotonic() - began)
 """
 TASK = """
-from django_tasks import task
+from django.tasks import task
 from orders.models import Invoice, Order
 
 @task

@@ -33,8 +33,7 @@ def test_the_two_packages_declare_the_same() -> None:
         "optional-dependencies",
     }
     extras = thin["optional-dependencies"]
-    assert {*thin["dependencies"], *extras["test"], *extras["embedded"]} - {*full["dependencies"]} == {"h11>=0.14"}
-    assert {*extras["reload"]} <= {*full["dependencies"]}
+    assert {*thin["dependencies"], *extras["test"], *extras["embedded"], *extras["reload"]} <= {*full["dependencies"]}
     assert extras["schemas"] == full["optional-dependencies"]["schemas"]
 
 
@@ -43,6 +42,9 @@ def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
     optional = {
         "app/commands/processes.py": {"watchfiles"},
         "base/logs.py": {"structlog"},
+        "django_tasks/__init__.py": {"django"},
+        "django_tasks/backend.py": {"django"},
+        "django_tasks/results.py": {"django"},
         "engine/memory/server.py": {"fakeredis", "lupa"},
         "wire/codecs.py": {"isal"},
         "features/mirror/source.py": {"confluent_kafka"},
@@ -53,7 +55,7 @@ def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
         "settings/pem.py": {"cryptography"},
     }
     names = {re.split("[>;]", each)[0].replace("-", "_") for each in THIN["project"]["dependencies"]}
-    known = {*names, "re2", "pydantic_core", "redbroker", *sys.stdlib_module_names, "annotationlib"}
+    known = {*names, "re2", "pydantic_core", "redbroker", *sys.stdlib_module_names}
     known |= {"msgspec", "opentelemetry", "asgiref"}  # only if the program uses them
     found = {}
     for path in (ROOT / "redbroker").rglob("*.py"):

@@ -6,12 +6,13 @@ import sys
 from datetime import timedelta
 
 from asgiref.sync import async_to_sync
+from django import tasks
 from django.core import checks
+from django.tasks import exceptions, signals
 from django.test import SimpleTestCase
 from django.utils import timezone
 
 from redbroker import JobError, Retry, SoftTimeout
-from redbroker.django_tasks.framework import exceptions, signals, tasks
 from tests.support.servers import wait_until
 
 from .tasks import call_bank, double, echo, fail, hang, second_time, seen

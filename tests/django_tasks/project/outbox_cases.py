@@ -2,12 +2,12 @@
 
 from datetime import timedelta
 
+from django import tasks
 from django.core import checks
 from django.db import connection, transaction
+from django.tasks import exceptions, signals
 from django.test import TestCase
 from django.utils import timezone
-
-from redbroker.django_tasks.framework import exceptions, signals, tasks
 
 from .tasks import double, echo, fail, seen
 

@@ -4,8 +4,9 @@ import os
 import signal
 import time
 
+from django import tasks
+
 from redbroker import TryAgain
-from redbroker.django_tasks.framework import tasks
 
 seen = []
 
