@@ -5,7 +5,6 @@ limit has another one behind it, which would start if its permit ended.
 """
 
 import contextlib
-import os
 import signal
 import subprocess
 import sys
@@ -59,11 +58,11 @@ class Service:
     def send(self, what: str) -> None:
         subprocess.run(self._build_command(self.server.url, f"sends-{what}"), check=True)
 
-    def start(self, *flags: str, **environment: str) -> Process:
+    def start(self, *flags: str) -> Process:
         """Start a process, and wait until it is present in its groups."""
         proxy = self._unused_proxies.pop()
         command = self._build_command(f"{self._scheme}://127.0.0.1:{proxy.port}", *flags)
-        process = self._stack.enter_context(subprocess.Popen(command, env=os.environ | environment))
+        process = self._stack.enter_context(subprocess.Popen(command))
         self._stack.callback(process.kill)
         self.proxies[process] = proxy
         for group in ("mixed", "locked", "thumbnails"):

@@ -57,7 +57,7 @@ async def _load_delayed(cluster: Cluster, backlog: Backlog) -> list[ConsumerReco
     except KafkaError as error:
         if error.code is not ErrorCode.UNSUPPORTED_VERSION:
             raise
-        backlog.problems.append("Apache Kafka and older workers do not list delayed jobs.")
+        backlog.problems.append("Apache Kafka does not list delayed jobs.")
         return []
     if report["unfinished_topics"]:
         backlog.has_more_delayed = True

@@ -55,12 +55,12 @@ async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
 
 def _describe_unfinished_sets(snapshot: QueueSnapshot) -> str:
     """Return `2 unfinished job sets`, or an empty string if the snapshot of a queue lists none."""
-    sets = snapshot.get("sets") or []
+    sets = snapshot["sets"] or []
     count = sum(row["state"] != "finished" for row in sets)
     if not count:
         return ""
     description = format_count(count, "unfinished job set")
-    return f"at least {description}" if snapshot.get("has_more_sets") else description
+    return f"at least {description}" if snapshot["has_more_sets"] else description
 
 
 async def _find_topics_of_queue(cluster: Cluster, queue: str) -> list[str]:

@@ -61,10 +61,9 @@ class QueueRow(TypedDict):
     oldest_s: float | None
     """The age of the oldest job that is not finished."""
     paused: bool
-    limits: NotRequired[list[LimitRow]]
-    """Older workers omit it."""
-    outages: NotRequired[list[OutageRow]]
-    """What its processes wait for now. Older workers omit it."""
+    limits: list[LimitRow]
+    outages: list[OutageRow]
+    """What its processes wait for now."""
     error: str | None
 
 
@@ -86,8 +85,8 @@ class FunctionRow(TypedDict):
     per_minute: float
     succeeded: int
     failed: int
-    expired: NotRequired[int]
-    """Jobs that were dropped because they did not start in time. Older workers omit it."""
+    expired: int
+    """Jobs that were dropped because they did not start in time."""
     mean_s: float
     longest_s: float
 
@@ -113,14 +112,13 @@ class QueueSnapshot(GroupSnapshot, QueueRow):
     """The configs of the group, which limit workers with Kafka's clients. None without the permission to see them."""
     next_delayed: list[DelayedJobRow] | None
     """None unless the reader may read all topics of the queue."""
-    sets: NotRequired[list[SetRow] | None]
-    has_more_sets: NotRequired[bool]
-    """`sets` is None unless it was asked for, and the reader may read all topics. Older workers omit both."""
-    held_by: NotRequired[list[str | None] | None]
+    sets: list[SetRow] | None
+    """None unless it was asked for, and the reader may read all topics."""
+    has_more_sets: bool
+    held_by: list[str | None] | None
     """The other groups that keep finished jobs beyond `keep`, because they have not read them.
 
-    A name is None if the reader may not see the group. The list is None if it cannot be loaded. Older workers
-    omit it.
+    A name is None if the reader may not see the group. The list is None if it cannot be loaded.
     """
 
 
@@ -260,7 +258,7 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot
 
     Options leave out what the caller does not show. With `schedules="none"` or `next_delayed="none"`, that list is
     empty. With `next_delayed="short"`, it has only the beginning of each job. Job sets are only listed with
-    `sets="first"`. Older workers ignore these options.
+    `sets="first"`.
     """
     from redbroker.features.jobs.storage.activity import load_function_stats
     from redbroker.features.jobs.storage.changes import QueueChanges

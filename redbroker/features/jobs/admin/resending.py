@@ -162,7 +162,7 @@ async def send_unique_through_port(cluster: ThroughPort, dead_letter: DeadLetter
     except KafkaError as error:
         if error.code is not ErrorCode.UNSUPPORTED_VERSION:
             raise
-        return "with these workers, a job with a unique text can only be sent over Redis"
+        return "Apache Kafka cannot store a job with unique="
     # The worker returns the id of the job that now has the unique string: this one, or an earlier one.
     id_with_this_unique = orjson.loads(result.json)
     return "" if id_with_this_unique == job_id else UNIQUE_IS_TAKEN

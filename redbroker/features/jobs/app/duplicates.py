@@ -2,7 +2,7 @@
 
 `send` returns the id of that earlier job. The outbox has returned an id of its own before it knows of one. So that id
 gets a result which names the earlier job. Storing a result is atomic with a cancellation, and wakes those who wait.
-The result has the form of an error, which versions that do not follow it can show.
+The result has the form of an error, so a reader that does not follow it can show it.
 """
 
 import re

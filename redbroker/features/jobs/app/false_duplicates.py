@@ -20,7 +20,7 @@ SHARED_PREFIX = "shared:"
 """A key that begins with this is meant for jobs of several functions."""
 CHECK_TIMEOUT_S = 2.0
 PAUSE_S = 30.0
-"""For so long after a check has failed, there is none. A worker of 0.10.0 rejects each."""
+"""For so long after a check has failed, there is none."""
 REMEMBERED_MAX = 100
 OTHER_FUNCTION = (
     "Queue %s: a job of %s was not stored, because a job of %s had its unique key. All functions of a queue share the"

@@ -92,5 +92,5 @@ def _start_release(job: LockedJob, release: Callable[[], Awaitable[None]]) -> No
 
 
 async def _release(release: Callable[[], Awaitable[None]]) -> None:
-    with contextlib.suppress(KafkaError):  # a worker of 0.10.0 lacks the call, and one of 0.11.0 cannot release a set
+    with contextlib.suppress(KafkaError):  # nothing awaits this task
         await call_with_retries(release)

@@ -277,7 +277,7 @@ class FirmLocks:
                     await partition.soften([job for job in jobs if self._is_plain(job)])
                 except KafkaError as error:
                     delay_s = RETRY_S_MAX
-                    if error.retriable:  # a worker of 0.10.0 rejects the call, but has made no lock firm either
+                    if error.retriable:
                         locks.has_read.set()
                         continue
                 for job in jobs:

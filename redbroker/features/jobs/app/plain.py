@@ -1,18 +1,12 @@
-"""Prepares a queue on brokers that have only share groups, or refuses it: Apache Kafka, and older workers."""
+"""Prepares a queue on Apache Kafka, which has only share groups, or refuses it."""
 
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.shares.shares import ShareRules
-from redbroker.features.jobs.storage.changes import STORE_TIMEOUT_S
 from redbroker.features.jobs.storage.limits import NO_LIMIT
-from redbroker.features.jobs.storage.repeated import call_with_retries
 
 if TYPE_CHECKING:
-    from redbroker.engine.metadata.topic import Topic
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.worker import Target, Worker
     from redbroker.features.jobs.storage.store import QueueStore
@@ -27,46 +21,9 @@ DELIVERY_LIMIT_MIN = 10
 def build_unsupported_error(queue: str, options: str) -> ValueError:
     """Return the error to raise for `options` that need the APIs of RedBroker, which the brokers do not have."""
     return ValueError(
-        f"Queue {queue!r} cannot have {options} here: the brokers are Apache Kafka, or older workers of RedBroker. Fix:"
-        " remove the option, or use workers with the version of this SDK."
+        f"Queue {queue!r} cannot have {options} here: the brokers are Apache Kafka. Fix: remove the option, or use"
+        " workers of RedBroker."
     )
-
-
-async def check_limits_supported(store: QueueStore, queue: QueueOptions, workers: Sequence[Worker]) -> None:
-    """Raise ValueError if this process runs jobs under limits, and the workers of RedBroker are too old for them."""
-    for worker in workers:
-        limits = worker.collect_limits(queue.limit)
-        if not limits:
-            continue
-        has_keys = any(limit.per_key_max for limit in limits.values())
-        take_permits: Callable[..., Awaitable[object]] = store.take_permits
-        if has_keys:
-            take_permits = partial(store.take_key_permits, held_keys=[], wanted_keys=[])
-        held_limits = [(name, *limit.totals, 0) for name, limit in limits.items()]
-        declare_limits = partial(
-            take_permits, "start", sequence=0, lease_ms=queue.lock_ms, held_limits=held_limits, wanted=[]
-        )
-        try:
-            await call_with_retries(declare_limits, STORE_TIMEOUT_S)
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                raise
-            raise build_unsupported_error(queue.name, KEY_LIMIT_OPTION if has_keys else LIMIT_OPTIONS) from None
-
-
-async def check_attempts_supported(store: QueueStore, queue: QueueOptions, worker: Worker, topic: Topic) -> None:
-    """Raise ValueError if the workers of RedBroker are too old for the number of attempts that this process allows."""
-    limits = queue.build_share_limits(*worker.attempt_limits)
-    if limits.attempts_max <= USUAL_ATTEMPTS_MAX:
-        return
-    rules = ShareRules(limits, committed=True)
-    reader = store.create_reader("start", lambda: rules, on_dead=lambda share, ranges: None, now_s=lambda: 0.0)
-    try:
-        [result] = await reader.read([(topic, 0)], max_records=0, max_bytes=0)  # it locks no job
-    finally:
-        await reader.close()
-    if isinstance(result, KafkaError) and result.code is ErrorCode.INVALID_REQUEST:
-        raise build_unsupported_error(queue.name, f"more than {USUAL_ATTEMPTS_MAX} attempts")
 
 
 async def prepare_kafka_group(

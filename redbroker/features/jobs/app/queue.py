@@ -40,12 +40,7 @@ from redbroker.features.jobs.app.checked_options import (
 from redbroker.features.jobs.app.declaration import FunctionDeclaration
 from redbroker.features.jobs.app.job_results import find_result_type
 from redbroker.features.jobs.app.limits.job_keys import build_missing_key_error
-from redbroker.features.jobs.app.plain import (
-    build_unsupported_error,
-    check_attempts_supported,
-    check_limits_supported,
-    prepare_kafka_group,
-)
+from redbroker.features.jobs.app.plain import build_unsupported_error, prepare_kafka_group
 from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE, log_schedule
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.jobs.app.signature import UnknownCall
@@ -693,10 +688,7 @@ class Queue[V = bytes]:
         store = self._waiting_jobs.store
         if store.has_only_kafka_apis:
             return
-        await check_limits_supported(store, self.options, self.workers)
-        if self.workers and uses_workers(self.sender):
-            topic = await self.sender.ensure_topic(self.name)
-            await check_attempts_supported(store, self.options, self.workers[0], topic)
+        await self._declare_limits()
         await self._warn_of_old_schedules()
         stored_configs = await store.load_configs()
         missing_configs = {
@@ -705,6 +697,25 @@ class Queue[V = bytes]:
         if missing_configs:
             await call_with_retries(lambda: store.set_configs(missing_configs), STORE_TIMEOUT_S)
         await self._store_dlq(stored_configs)
+
+    async def _declare_limits(self) -> None:
+        """Store the limits under which this process runs jobs, before it joins the group.
+
+        Processes without these limits look for them when the members change: see `RemovedLimits`.
+        """
+        for worker in self.workers:
+            limits = worker.collect_limits(self.options.limit)
+            if not limits:
+                continue
+            declare = functools.partial(
+                self._waiting_jobs.store.take_permits,
+                member="start",
+                sequence=0,
+                lease_ms=self.options.lock_ms,
+                held_limits=[(name, *limit.totals, 0) for name, limit in limits.items()],
+                wanted=[],
+            )
+            await call_with_retries(declare, STORE_TIMEOUT_S)
 
     async def _store_dlq(self, stored_configs: Mapping[str, str]) -> None:
         """Store a dead-letter topic that has not the default name. Only a process that runs jobs replaces another."""

@@ -208,11 +208,7 @@ class Reporter:
         rows = [(function, start_ms, count) for (function, start_ms), count in self._expired_counts.items()]
         if rows == self._reported_expired_rows:
             return
-        try:
-            await self._store.report("expired", {self._member_id: orjson.dumps(rows)})
-        except KafkaError as error:
-            if error.retriable:  # otherwise the worker is too old to know this report
-                raise
+        await self._store.report("expired", {self._member_id: orjson.dumps(rows)})
         self._reported_expired_rows = rows
 
     def _add_to_period(self, function: str, stats: Attempts, start_ms: int) -> None:
@@ -258,10 +254,7 @@ class LimitReporter:
 
     async def run(self) -> None:
         """Store the report regularly, until cancelled."""
-        rows = []
-        for function, limit in self._limits.items():
-            numbers = limit if limit.per_key_max else limit.totals  # workers of 0.9.0 reject a longer row
-            rows.append((function, *numbers))
+        rows = [(function, *limit) for function, limit in self._limits.items()]
         report = orjson.dumps(rows)
         store_report = partial(self._store.report, "limits", {self._member_id: report})
         name = f"Queue {self._queue}: the report of limits"

@@ -246,7 +246,6 @@ class QueueRunner(Runner):
             self._store,
             parked,
             job_log,
-            self._clock,
             member_id=self._membership.member_id,
             lock_ms=self.queue.lock_ms,
             take_jobs=lambda *arguments: self._fetcher.take_jobs(*arguments),

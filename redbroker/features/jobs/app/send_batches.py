@@ -130,7 +130,7 @@ class SendBatches[J, R]:
     async def _store_once(self, sends: list[tuple[J, asyncio.Future[R]]], limits: TimeLimits) -> None:
         """Store the jobs whose senders still wait. If they are rejected together, store each one alone.
 
-        So a wrong job fails only its own send. A worker that knows no calls with many jobs rejects them, too.
+        So a wrong job fails only its own send.
         """
         open_sends = [(job, future) for job, future in sends if not future.done()]
         if not open_sends:

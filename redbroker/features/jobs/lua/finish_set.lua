@@ -15,8 +15,8 @@ local now = clock()
 set.state = 'finished'
 set.changed_ms = now
 store_set(sets, id, set)
-free_name(sets, id, set.unique) -- version 0.10 would never free this name later
--- No set waits for one without `follows`: if version 0.10 has opened it, its final job cannot mark its chain.
+free_name(sets, id, set.unique)
+-- No set waits for one without `follows`: its final job does not mark its chain.
 if set.unique ~= '' and set.follows then redis.call('HSET', sets, '@!' .. set.unique, id) end
 set_due(set_times, id, now + unfinished_ms)
 redis.call('HDEL', sets, id .. ':final')

@@ -1,13 +1,13 @@
 -- parked_jobs: manages the jobs of a partition that wait for the limit of their function, or of their key.
 --
--- A parked job is a returned record with a late due time (lib/share_ranges.lua). So for all other scripts and versions
--- it is an ordinary record in flight, and at that time any member acquires it.
+-- A parked job is a returned record with a late due time (lib/share_ranges.lua). So for all other scripts it is an
+-- ordinary record in flight, and at that time any member acquires it.
 --
 -- The sorted set `parked` lets a process wake it earlier (lib/key_lines.lua). An entry only counts for the records
 -- that are still returned with exactly its due time.
 --
 -- The name of a key (shares/key_names.py) can stand in place of a function, and `count` also takes the prefix of such
--- names. `wake` keeps no order for them, unlike advance_lines.lua: it is for removed limits, and for apps of 0.10.0.
+-- names. `wake` keeps no order for them, unlike advance_lines.lua: it is for removed limits.
 --
 -- `action` is applied to each of the repeated arguments. It is one of
 --

@@ -1,7 +1,6 @@
 """Sends the `Calls` of all queues of a process. Those that arrive during a request go together with the next one."""
 
 import asyncio
-import math
 import random
 from collections import deque
 from typing import TYPE_CHECKING, Any
@@ -10,7 +9,7 @@ from pydantic_core import to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.remote.brokers import is_lost, raise_if_error
-from redbroker.features.jobs.storage.call_format import BATCH_CALLS, CALLS_MAX, CONSUMING_CALLS, get_call_format
+from redbroker.features.jobs.storage.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
 from redbroker.features.jobs.storage.store import ResultDroppedError
 
 if TYPE_CHECKING:
@@ -32,16 +31,8 @@ LOCK_CALLS = (
 )
 CONNECTION_NAMES = dict.fromkeys(LOCK_CALLS, "job locks") | dict.fromkeys(CONSUMING_CALLS, "job polls")
 """The connection for each call that does not use "job calls". They are separate, because a quota pauses a whole one."""
-DISPENSABLE_ARGUMENTS = frozenset({"delivery", "digest"})
-"""Workers of 0.8.0 reject these arguments. The calls also work without them, but then check less."""
-EARLIER_WORKER_S = 30.0
-"""For so long after such a rejection, they are left out. Then the worker may have been updated."""
-OPTIONS_BY_ARGUMENT = {"until_start": "unique_until=", "skip_if_busy": "skip_if_busy="}
-"""Workers of 0.9.0 reject these arguments. So they are only sent if the user has set their option."""
 FULL_REQUEST_BYTES = 1 << 19
-WORKER_ERRORS = frozenset(
-    {ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.COORDINATOR_NOT_AVAILABLE, ErrorCode.UNSUPPORTED_VERSION}
-)
+WORKER_ERRORS = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.COORDINATOR_NOT_AVAILABLE})
 
 
 QueuedCall = tuple[dict[str, Any], asyncio.Future[Any]]
@@ -61,15 +52,12 @@ class QueueCalls:
         self.has_only_kafka_apis = has_only_kafka_apis
         self._worker: Address | None = None
         self._failed_worker: Address | None = None
-        self._earlier_worker_until_s = -math.inf
-        self._no_batches_until_s = -math.inf
         self._queued_calls: dict[str, deque[QueuedCall]] = {}  # by connection, while a task sends on it
 
     async def send_request(self, api: str, **fields: Any) -> Any:
         """Send a request to the chosen worker, and return its response or raise its error.
 
-        If the worker is lost or lacks the API, this raises a retriable KafkaError, and the next request goes to
-        another.
+        If the worker is lost, this raises a retriable KafkaError, and the next request goes to another.
         """
         live_workers = self.brokers.nodes.values()
         if self._worker not in live_workers:
@@ -80,8 +68,7 @@ class QueueCalls:
             response = await self.brokers.ask(api, to=worker, **fields)
             return self._check_result(response)
         except KafkaError as error:
-            lacks_api = error.code is ErrorCode.UNSUPPORTED_VERSION  # as during an update
-            if not (is_lost(error) or lacks_api):
+            if not is_lost(error):
                 raise
             self._avoid(worker)
             raise KafkaError(ErrorCode.NETWORK_EXCEPTION, error.message) from None
@@ -96,49 +83,13 @@ class QueueCalls:
     async def call(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
         """Let a worker run the method `name` of `Calls` for a queue, and return its result. Raises KafkaError.
 
-        A worker that does not know `DISPENSABLE_ARGUMENTS` gets the call without them.
+        The call is sent with the next request.
         """
-        if name in BATCH_CALLS:
-            return await self._send_batch(queue, name, arguments)
-        now_s = asyncio.get_running_loop().time
-        if now_s() >= self._earlier_worker_until_s:
-            try:
-                return await self._send_call(queue, name, dict(arguments))
-            except KafkaError as error:
-                argument, _, problem = error.message.partition(": ")
-                if argument not in DISPENSABLE_ARGUMENTS or not problem.startswith("Extra inputs"):
-                    raise
-                self._earlier_worker_until_s = now_s() + EARLIER_WORKER_S
-        known_arguments = {key: value for key, value in arguments.items() if key not in DISPENSABLE_ARGUMENTS}
-        return await self._send_call(queue, name, known_arguments)
-
-    async def _send_batch(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
-        """Send one of `BATCH_CALLS`, and return its result. Raises KafkaError.
-
-        Workers of 0.8.0 reject it with UNSUPPORTED_VERSION. For `EARLIER_WORKER_S`, so does this, without a request.
-        """
-        now_s = asyncio.get_running_loop().time
-        if now_s() < self._no_batches_until_s:
-            raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "A worker is older than the SDK.")
-        try:
-            return await self._send_call(queue, name, dict(arguments))
-        except KafkaError as error:
-            if error.code is ErrorCode.UNSUPPORTED_VERSION:
-                self._no_batches_until_s = now_s() + EARLIER_WORKER_S
-            raise
-
-    async def _send_call(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
-        """Send a call with the next request, and return its result. Raises KafkaError.
-
-        `data` and `topic` are removed from `arguments`: they have fields of their own.
-        """
+        arguments = dict(arguments)  # `data` and `topic` are taken out, because they have fields of their own
         call = {"queue": queue, "call": name, "data": arguments.pop("data", b"")}
         topic = arguments.pop("topic", None)
         if topic is not None:
             call["topic_id"] = topic.id
-        for argument in OPTIONS_BY_ARGUMENT:
-            if argument in arguments and not arguments[argument]:
-                del arguments[argument]
         call["arguments"] = to_json(arguments, bytes_mode="base64")
         connection_name = CONNECTION_NAMES.get(name, "job calls")
         if connection_name not in self._queued_calls:
@@ -154,27 +105,15 @@ class QueueCalls:
     def _check_result(self, result: Any) -> Any:
         """Return a response or the result of a call, or raise its error. An unknown topic reloads the topics.
 
-        If the worker stops, cannot reach Redis, or is too old for a call, the next request goes to another one.
+        If the worker stops or cannot reach Redis, the next request goes to another one.
         """
         if isinstance(result, Exception):
             raise result
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_ID:
             self.topics.changed()
-        elif result.error_code == ErrorCode.INVALID_REQUEST:
-            self._raise_if_option_is_unknown(result.error_message or "")
         elif result.error_code in WORKER_ERRORS:
             self._avoid(self._worker)
         return raise_if_error(result)
-
-    def _raise_if_option_is_unknown(self, message: str) -> None:
-        """Raise UNSUPPORTED_VERSION, and avoid the worker, if its message rejects one of `OPTIONS_BY_ARGUMENT`."""
-        argument, _, problem = message.partition(": ")
-        if argument in OPTIONS_BY_ARGUMENT and problem.startswith("Extra inputs"):
-            self._avoid(self._worker)
-            raise KafkaError(
-                ErrorCode.UNSUPPORTED_VERSION,
-                f"A worker is too old for {OPTIONS_BY_ARGUMENT[argument]}. Fix: update the workers first.",
-            )
 
     async def _send_queued_calls(self, connection_name: str) -> None:
         """Send the queued calls of a connection, one request at a time, and resolve their futures until none is left.

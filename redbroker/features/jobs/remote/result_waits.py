@@ -17,7 +17,7 @@ CONNECTIONS_MAX = 4
 LATE_S = 0.5
 """A response that is so much later than the end of its wait is given up."""
 PAUSE_S = 5.0
-"""After a failed request, all callers poll for so long. The worker may be older, or may reject further connections."""
+"""After a failed request, all callers poll for so long. The worker may reject further connections."""
 
 
 class Waited(NamedTuple):

@@ -63,8 +63,8 @@ def forward_to_worker[**P, R](method: Callable[Concatenate[Any, P], R]) -> Calla
         if name not in RESULTS_WITHOUT_WORKER:
             raise KafkaError(
                 ErrorCode.UNSUPPORTED_VERSION,
-                "A job has no status and cannot be cancelled here: the brokers are Apache Kafka, or older workers of"
-                " RedBroker. Fix: use workers with the version of this SDK.",
+                "Apache Kafka stores no status of a job, and cannot cancel one. Fix: use a redis:// URL, or workers of"
+                " RedBroker.",
             )
         return RESULTS_WITHOUT_WORKER[name]
 
@@ -129,8 +129,8 @@ class RemoteStore:
     park = forward_to_worker(Calls.park)
     wake = forward_to_worker(Calls.wake)
     report = forward_to_worker(Calls.report)
-    _begin_unique = forward_to_worker(Calls.begin_unique)
-    _open_set = forward_to_worker(Calls.open_set)
+    begin_unique = forward_to_worker(Calls.begin_unique)
+    open_set = forward_to_worker(Calls.open_set)
     add_members = forward_to_worker(Calls.add_members)
     close_set = forward_to_worker(Calls.close_set)
     read_unsent = forward_to_worker(Calls.read_unsent)
@@ -153,47 +153,6 @@ class RemoteStore:
         if may_run == "copy" and delivery is not None:
             self._copies_log.add("copy", logging.WARNING, COPY_WARNING, delivery.record_name, id)
         return may_run
-
-    async def begin_unique(
-        self, topic: Topic, number: int, offset: int, id: str, unique: str, until_start: bool = False
-    ) -> bool:
-        """Mark a job with a unique key as begun. A worker of 0.9.0 does that without waiting for replicas."""
-        try:
-            return await self._begin_unique(topic, number, offset, id, unique, until_start)
-        except KafkaError as error:
-            if not until_start or error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                raise
-        return await self._begin_unique(topic, number, offset, id, unique)
-
-    async def open_set(
-        self,
-        topic: Topic,
-        id: str,
-        data: bytes,
-        *,
-        final: str,
-        creator: str,
-        unique: str,
-        keep_ms: int,
-        follows: str | None = None,
-    ) -> str:
-        """Store an open job set, and return its id. The error of a worker of 0.9.0 would not name what it lacks."""
-        open_set = partial(
-            self._open_set, topic, id, data, final=final, creator=creator, unique=unique, keep_ms=keep_ms
-        )
-        if follows is not None:
-            try:
-                return await open_set(follows=follows)
-            except KafkaError as error:
-                is_earlier_worker = error.message.startswith("follows: Extra inputs")  # 0.10.0
-                if not is_earlier_worker and error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                    raise
-        try:
-            return await open_set()
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                raise
-            raise KafkaError(error.code, "A worker is too old for job sets. Fix: update the workers first.") from None
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one.

@@ -122,7 +122,7 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
             try:
                 json = await (timed_call if quotas.active else running_call)
             except ResultDroppedError as dropped:
-                # No error code: SDKs up to 0.8 would repeat the call or fail, and the job could not end.
+                # No error code: the call has not failed, and the job should end without its result.
                 return Result(error_message=str(dropped), json=b"null")
             except KafkaError as error:
                 if error.code in ERRORS.values():  # the client lacks a permission

@@ -3,12 +3,12 @@
 The header has a time in ms since 1970. All jobs of a schedule have the same headers, so there it is `+` and a duration
 in ms. That counts from the timestamp of the record, which is the scheduled time.
 
-For a job with `unique_until="start"`, leading zeros say what the time means. Readers of all versions ignore them.
+For a job with `unique_until="start"`, leading zeros say what the time means. They do not change its value.
 
     one    movable: it comes from a duration, and `lua/lib/delayed.lua` adds for how long the job has waited for the
            earlier one with its unique key
     two    fixed: it comes from a datetime
-    none   unknown, because version 0.10 has sent the job. It does not wait for the earlier one, or it might expire
+    none   unknown: a stored job can lack them. It does not wait for the earlier one, or it might expire
 """
 
 import math
@@ -24,7 +24,7 @@ from redbroker.wire.records import iter_records
 HEADER_VALUE = re.compile(rb"\+?\d{1,18}")
 EXPIRED_ERROR = "The job has expired: it did not start within its expires=."
 EXPIRED_RESULT = b"!" + EXPIRED_ERROR.encode()
-"""It has the form of an error, so versions that do not know it say that the job has failed."""
+"""The stored result of a job that has expired. Like any error, it begins with `!`."""
 
 
 class Expiry(NamedTuple):

@@ -101,10 +101,9 @@ def resolve_declaration(
 def parse_result_keep_ms(result: bool | Duration) -> int:
     """Convert the argument `result=` to the milliseconds for which the job's result is kept.
 
-    `True` selects the default, `TTL_MS`. So does the number 1, which equals `True`, for compatibility with earlier
-    versions. Raises ValueError for a wrong duration.
+    `True` selects the default, `TTL_MS`. Raises ValueError for a wrong duration.
     """
-    return TTL_MS if result == 1 else to_ms("result", result, min_ms=1_000)
+    return TTL_MS if result is True else to_ms("result", result, min_ms=1_000)
 
 
 def encode_time_limits(level: Level) -> str:
@@ -122,8 +121,8 @@ def add_time_limits(job_headers: list[tuple[str, str]], time_limits: str) -> lis
 def read_time_limits(headers: Headers) -> Level:
     """Return the time limits with which a job was sent. Those that cannot be read are left out.
 
-    Their header counts only after a `SENT_HEADER`. Version 0.10.0 takes it for one of the user's, who may pass it on to
-    another job. There it comes before all reserved headers.
+    Their header counts only after a `SENT_HEADER`. A stored job can also have it among the user's headers, which come
+    first. That one was copied from another job.
     """
     follows_sent_header = False
     for name, value in headers:

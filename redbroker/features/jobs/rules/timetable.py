@@ -68,7 +68,7 @@ def split_timetable(timetable: str) -> tuple[str, str]:
 
 
 def clean_timetable(timetable: str) -> str:
-    """Return stored times without line ends. Version 0.8.0 stores them, but cannot read them."""
+    """Return stored times without line ends, which a stored schedule can have."""
     every, tz = split_timetable(timetable)
     return f"{tz} {every}"
 
@@ -76,7 +76,7 @@ def clean_timetable(timetable: str) -> str:
 def _join_lines(text: str) -> str:
     """Replace line ends and other unprintable white space with one space between the words.
 
-    A printable string stays as it is: earlier versions would take another spelling for other times.
+    A printable string stays as it is: a schedule that is stored with another spelling counts as changed.
     """
     return text if text.expandtabs().isprintable() else " ".join(text.split())
 

@@ -4,10 +4,10 @@
     expired    by member   JSON [[function, start of a period, jobs that have expired], …]
     running    by member   JSON {process, jobs: {record: for how many ms it runs}}, the oldest ones
     errors     by record   why the last attempt of an unfinished job has failed
-    limits     by member   JSON [[function, starts_max, span_ms, running_max], …], if it has limits; "" is the queue.
-                           With a limit for each key, a row also has per_key_max
+    limits     by member   JSON [[function, starts_max, span_ms, running_max, per_key_max], …], if it has limits.
+                           "" is the queue. A row can lack a per_key_max of 0
 
-A later version may add keys, and items at the end of a row. Kafka's clients and the SDK up to 0.7 report nothing.
+A later version may add keys, and items at the end of a row. Kafka's clients report nothing.
 """
 
 import asyncio

@@ -181,8 +181,8 @@ class QueueChanges:
     def belongs_to_queue(self, state: StoredJob | None) -> bool:
         """Return whether this queue may use the stored state of a job. That is also so if there is no state (None).
 
-        The check is needed because any producer can write the id of another queue's job into a header. States from
-        versions up to 0.3 name no queue. They are accepted, except in a worker, which must give them to no client.
+        The check is needed because any producer can write the id of another queue's job into a header. A stored state
+        can lack the name of its queue. It is then accepted, except in a worker, which must give it to no client.
         """
         if state is None or state.queue == self._queue:
             return True

@@ -424,15 +424,8 @@ class RedisStore(RedisSets):
     async def _send_scheduled_job(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> None:
         """Send the job of a due schedule, and set its next time, unless another process has just done that.
 
-        A schedule whose times this version cannot read is logged, and postponed by `UNUSABLE_RETRY_MS`. One with a
-        line end in its times is first stored without it, so that processes of 0.8.0 can run it, too.
+        A schedule whose times this version cannot read is logged, and postponed by `UNUSABLE_RETRY_MS`.
         """
-        if "\n" in schedule.text:
-            repaired = schedule._replace(text=clean_timetable(schedule.text))
-            if not await self._schedules.store(topic, name, repaired, schedule):
-                return
-            log.info("%s: the times of the schedule %r had a line end, which is now removed.", topic.name, name)
-            schedule = repaired
         try:
             due_ms = find_next_time_ms(*split_timetable(schedule.text), now_ms)
         except ValueError as error:  # stored by another version

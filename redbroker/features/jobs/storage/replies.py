@@ -2,8 +2,8 @@
 
     caller: find_address ─► the request names it ─► worker: send ─► caller: expecting
 
-This is only a shortcut: each reply is also stored as a result. A worker that is of 0.11.0 or uses `kafka://` sends
-nothing here. The caller then finds the result a little later, and names no address for a while.
+This is only a shortcut: each reply is also stored as a result. A worker that uses `kafka://` sends nothing here.
+The caller then finds the result a little later, and names no address for a while.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
 """Makes the job of a schedule.
 
-With `skip_if_busy`, each job has the name of its schedule as its unique key. A header in the stored batch says so. A
-version that does not know the header still runs the schedule, but skips no job.
+With `skip_if_busy`, each job has the name of its schedule as its unique key. A header in the stored batch says so.
 """
 
 from typing import TYPE_CHECKING

@@ -24,7 +24,7 @@ NEXT_MAX = 1_000
 LINE_BYTES = 256
 """Enough for the first line of a usual schedule."""
 LINE_END = b"\n\0"
-"""The end of a schedule's line, and the first byte of its batch. Version 0.8.0 can store other line ends in `text`."""
+"""The end of a schedule's line, and the first byte of its batch. A stored `text` can have other line ends."""
 ANY = b"any"
 """For set_schedule.lua: replace the schedule, whatever is stored."""
 Firing = Literal["changed", "sent", "busy"]

@@ -273,8 +273,7 @@ class Calls(Protocol):
     ) -> None:
         """Let the job `id` start if it waits for the end of the job at `offset`, which waits for its result.
 
-        If the job at `offset` is the final job of the set `final_id`, let the set `id` start instead. Workers of 0.11.0
-        reject that argument.
+        If the job at `offset` is the final job of the set `final_id`, let the set `id` start instead.
         """
 
     async def begin(
@@ -282,7 +281,7 @@ class Calls(Protocol):
     ) -> MayRun:
         """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled.
 
-        Only a call with a `delivery` can return "copy", which clients of 0.8 could not read.
+        Only a call with a `delivery` can return "copy".
         """
 
     async def note(
@@ -358,7 +357,7 @@ class Calls(Protocol):
         held_keys: Annotated[list[HeldKey], Field(max_length=HELD_KEYS_MAX + CHECKED_KEYS_MAX, fail_fast=True)],
         wanted_keys: Annotated[list[KeyIndexes], Field(max_length=PERMITS_PER_CALL_MAX, fail_fast=True)],
     ) -> tuple[list[bool], list[tuple[int, int]], list[int]]:
-        """Do what `take_permits` does, for jobs that also need room under their keys. Workers of 0.9.0 lack this call.
+        """Do what `take_permits` does, for jobs that also need room under their keys.
 
         `wanted_keys` has indexes of `held_keys` for each job. The third result is the room of each of `held_keys`.
         """
@@ -370,7 +369,7 @@ class Calls(Protocol):
         member: Word,
         lined_jobs: Annotated[list[LinedJob], Field(min_length=1, max_length=2 * PARKED_PER_CALL_MAX, fail_fast=True)],
     ) -> tuple[bool, list[int]]:
-        """Add jobs to the lines of their keys, and park those whose turn it is not. Workers of 0.10.0 lack this call.
+        """Add jobs to the lines of their keys, and park those whose turn it is not.
 
         Returns True and the offsets of the jobs that may start, or False and those of older jobs that must join first.
         """
@@ -438,7 +437,7 @@ class Calls(Protocol):
         If a closed set has the same `creator`, or a running one the same `unique`, return its id instead.
 
         The new set starts when the last final job with `unique` has ended, unless it `follows` that job's set. That has
-        the joined ids of sets whose final job is or has sent the caller. None, as from 0.10, follows any set.
+        the joined ids of sets whose final job is or has sent the caller. None follows any set.
         """
 
     async def add_members(

@@ -60,15 +60,16 @@ async def test_a_cancelled_job(jobs: Queue[str]) -> None:
             with pytest.raises(JobError, match="was cancelled"):
                 await sent.result()
 
-    async def old() -> None:
-        """Version 0.1 of a process stores nothing for the sender."""
+    async def cancel_without_trace() -> None:
+        """Cancel the job, and leave nothing that tells its sender so."""
         gone = await engine.delayed.cancel(topic, 0, "jobs", "one", id=new_id())
         await engine.delayed.forget(topic, 0, f"cancelled {gone.id}")
 
-    assert "it was cancelled, deleted" in await reason(await jobs.send("a", unique="one", delay=9, result=True), old)
+    sent = await jobs.send("a", unique="one", delay=9, result=True)
+    assert "it was cancelled, deleted" in await reason(sent, cancel_without_trace)
     sent = await jobs.send("a", unique="one", result=True)
     await engine.log.append_due(topic, 0)
-    assert "was cancelled." in await reason(sent, old)
+    assert "was cancelled." in await reason(sent, cancel_without_trace)
 
 
 async def test_nothing_is_stored_for_cancelled_jobs_without_a_result(jobs: Queue[str], valkey: Server) -> None:

@@ -198,15 +198,16 @@ async def test_a_schedule_runs_or_is_refused_as_promised(url: str, seed: int) ->
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("text", [f"UTC {EVERY_SECOND}\n", f"UTC \n{EVERY_SECOND}\r\n\n", "UTC\n 1000ms"])
-async def test_a_stored_schedule_with_a_line_end_runs_and_is_repaired(valkey: Server, text: str) -> None:
+async def test_a_stored_schedule_with_a_line_end_runs(valkey: Server, text: str) -> None:
     async with running(valkey.url) as service:
         engine = service.app.connection.engine
         topic = engine.topics.all()["numbers"]
         batch = build_batch([Record(0, 0, None, b"7", ())])
         assert await engine.schedules.store(topic, "old", Schedule(text, 1, batch))
         await until(lambda: service.ran == {7})
-        repaired = await engine.schedules.find(topic, "old")
-        assert repaired and repaired.pack().partition(b"\n")[2] == batch, "as 0.8.0 reads it"
+        stored = await engine.schedules.find(topic, "old")
+        assert stored and stored.next_ms > 1
+        assert stored.batch == batch
 
 
 @pytest.mark.virtual_time
@@ -238,7 +239,7 @@ async def test_what_only_workers_refuse_runs_directly_with_a_warning(
     ],
     ids=["at", "headers", "delayed headers", "key"],
 )
-async def test_a_wrong_type_raises_the_class_that_it_raised_in_0_8(
+async def test_a_wrong_type_raises_at_the_send(
     valkey: Server, tmp_path: Path, options: dict[str, Any], send_error: type[Exception], outbox_error: type[Exception]
 ) -> None:
     database = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")

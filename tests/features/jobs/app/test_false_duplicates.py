@@ -86,7 +86,7 @@ async def test_an_intended_duplicate_logs_nothing(duplicate: Any, caplog: pytest
     assert not list_warnings(caplog)
 
 
-async def test_a_worker_that_cannot_compare_fails_no_send(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_comparison_that_fails_fails_no_send(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     redirect(monkeypatch, valkey, kafka=None)
     monkeypatch.delitem(CALL_PERMISSIONS, "compare_unique")
     shop = Shop(valkey.url)

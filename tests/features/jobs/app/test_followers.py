@@ -113,7 +113,7 @@ async def test_a_follower_starts_when_its_predecessor_has_vanished(way: str) -> 
         topic = t.engine.topics.all()["index"]
         if way == "emptied":
             await skip_waiting(t.engine, topic, 0, "index")
-        else:  # this releases no follower, as with an acknowledgement of 0.10.0
+        else:  # this releases no follower
             await t.engine.shares.of(topic, 0, "index").move(1)
         await t.advance(60)
         assert index.started == ["failing", "follower"]
@@ -273,8 +273,8 @@ async def test_a_follower_with_a_moved_expiry_keeps_its_value_and_has_a_valid_ch
     assert batch[checksum_at:] == build_batch(records)[checksum_at:]
 
 
-async def test_a_job_with_an_expiry_of_version_0_10_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A newer worker or relay stores it. Its expiry could not move, because it may come from a datetime."""
+async def test_a_job_with_an_expiry_without_leading_zeros_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It can be in a row of the outbox. Its expiry could not move, because it may come from a datetime."""
     build_header = Expiry.build_job_header
     monkeypatch.setattr(Expiry, "build_job_header", lambda *args, may_follow: build_header(*args, may_follow=False))
     index = Index()

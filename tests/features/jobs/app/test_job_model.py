@@ -15,8 +15,6 @@ import sqlalchemy as sa
 from redbroker import Job, JobError, RedBroker, Retry, TryAgain
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
-from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.features.jobs.requests import lock_jobs
 from tests.support.outbox_service import METADATA
 from tests.support.remote_engines import redirect
 from tests.support.repetitions import seeds
@@ -222,16 +220,3 @@ async def test_a_job_can_have_many_attempts(url: str, attempts: int | None) -> N
     async with app:
         sent = await queue.send(b"", result=True)
         assert await sent.result(timeout_s=120) == (attempts == 30)
-
-
-@pytest.mark.virtual_time
-async def test_many_attempts_are_refused_with_an_old_worker(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
-        raise KafkaError(ErrorCode.INVALID_REQUEST, "A job needs a lock, and 1 to 25 attempts.")
-
-    redirect(monkeypatch, valkey, None)
-    monkeypatch.setattr(lock_jobs, "build_reader", refuse)
-    app = RedBroker(valkey.url)
-    app.queue("work", retry=Retry(attempts=None)).worker(lambda value: None)
-    with pytest.raises(ValueError, match="cannot have more than 20 attempts here"):
-        await app.__aenter__()

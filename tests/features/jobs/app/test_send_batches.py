@@ -13,8 +13,6 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.errors import DeliveryError
 from redbroker.features.jobs.app.send_batches import BATCH_BYTES_MAX, SendBatches
 from redbroker.features.jobs.app.waiting_jobs import NewJob, WaitingJobs
-from redbroker.features.jobs.remote.calls import QueueCalls
-from redbroker.features.jobs.requests.permissions import CALL_PERMISSIONS
 from redbroker.features.jobs.storage.call_format import BATCH_CALLS
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from redbroker.features.jobs.storage.store import JOBS_PER_CALL_MAX
@@ -163,16 +161,14 @@ def lose_replies(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["redis", "worker", "earlier worker", "lost replies"])
+@pytest.mark.parametrize("path", ["redis", "worker", "lost replies"])
 async def test_jobs_that_are_sent_at_once_run_as_if_each_were_sent_alone(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
-    if path.endswith("worker"):
+    if path == "worker":
         redirect(monkeypatch, valkey, kafka=None)
-    for name in BATCH_CALLS:
-        if path == "earlier worker":
-            monkeypatch.delitem(CALL_PERMISSIONS, name)
-        elif path == "lost replies":
+    if path == "lost replies":
+        for name in BATCH_CALLS:
             lose_replies(monkeypatch, name)
     await check_drawn_sends(valkey.url)
 
@@ -300,25 +296,6 @@ async def test_a_job_that_a_worker_rejects_fails_alone(valkey: Server, monkeypat
         first, second, third = await asyncio.gather(*sends, return_exceptions=True)
         assert [isinstance(outcome, DeliveryError) for outcome in (first, second, third)] == [False, True, False]
         assert [await queue.cancel(f"u{count}") for count in (1, 1_001, 2)] == [True, False, True]
-
-
-async def test_an_earlier_worker_rejects_only_the_first_batch(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    redirect(monkeypatch, valkey, kafka=None)
-    monkeypatch.delitem(CALL_PERMISSIONS, "add_many")
-    send_call = QueueCalls._send_call
-    counts = Counter[str]()
-
-    async def count_call(calls: QueueCalls, queue: str, name: str, arguments: dict[str, Any]) -> Any:
-        counts[name] += 1
-        return await send_call(calls, queue, name, arguments)
-
-    monkeypatch.setattr(QueueCalls, "_send_call", count_call)
-    app = RedBroker(valkey.url)
-    queue = app.queue("numbers", value=int, partitions=1)
-    async with app.sending():
-        for _ in range(3):
-            await asyncio.gather(queue.send(1, delay=60), queue.send(2, delay=60))
-    assert (counts["add_many"], counts["add"]) == (1, 6)
 
 
 async def test_jobs_for_a_deleted_topic_get_the_partitions_of_their_keys(valkey: Server) -> None:

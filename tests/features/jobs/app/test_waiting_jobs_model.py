@@ -5,12 +5,9 @@ import random
 from typing import Any
 
 import pytest
-from pydantic import create_model
 
-from redbroker import Job, JobError, KafkaError, RedBroker, Retry
+from redbroker import Job, JobError, RedBroker, Retry
 from redbroker.engine.shares.reader import DUE_MAX
-from redbroker.features.jobs.requests import calls as queue_calls
-from redbroker.features.jobs.storage.call_format import CONFIG, Format, get_call_format
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -122,33 +119,6 @@ async def test_the_retry_of_a_job_leaves_the_key_to_its_successor(is_cancelled: 
         assert (await index.update.send()).id == second.id
         await t.advance(3600)
         assert index.started == [first.id] * (1 if is_cancelled else 2) + [second.id]
-
-
-async def test_an_earlier_worker_refuses_only_the_new_options(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    def get_earlier_format(call: str) -> Format:
-        present = get_call_format(call)
-        fields: dict[str, Any] = {}
-        for name, field in present.arguments.model_fields.items():
-            if name not in ("until_start", "skip_if_busy"):
-                fields[name] = field.annotation, field
-        return present._replace(arguments=create_model(call, __config__=CONFIG, **fields))
-
-    redirect(monkeypatch, valkey, kafka=None)
-    index = Index(valkey.url)
-    usual = index.update.options(unique="other", unique_until="end")
-    async with index.app.sending():
-        stored = await index.update.send()
-    monkeypatch.setattr(queue_calls, "get_call_format", get_earlier_format)
-    async with index.app:
-        for _ in range(2):
-            index.outcomes.put_nowait("succeed")
-        assert await index.app.job(stored.id).result(timeout_s=30) == stored.id
-        refused, accepted = await asyncio.gather(index.update.send(), usual.send(), return_exceptions=True)
-        assert "too old for unique_until=" in str(refused)
-        assert not isinstance(accepted, BaseException)
-        await usual.options(every="0 0 29 2 *").send()
-        with pytest.raises(KafkaError, match="too old for skip_if_busy="):
-            await usual.options(every="1h", skip_if_busy=True).send()
 
 
 @pytest.mark.parametrize("options", [{"unique": None}, {"unique_until": "begin"}, {"every": "1h"}])

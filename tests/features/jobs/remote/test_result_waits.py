@@ -94,12 +94,9 @@ async def test_a_wait_ends_at_its_timeout(shop: Shop) -> None:
         await sent.result(timeout_s=0.05)
 
 
-@pytest.mark.parametrize("code", [ErrorCode.UNSUPPORTED_VERSION, ErrorCode.NETWORK_EXCEPTION])
-async def test_if_a_worker_cannot_wait_the_caller_polls(
-    shop: Shop, code: ErrorCode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_if_a_worker_cannot_wait_the_caller_polls(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redbroker.features.jobs.remote.result_waits.PAUSE_S", 60)
-    shop.wait_error = KafkaError(code, "")
+    shop.wait_error = KafkaError(ErrorCode.NETWORK_EXCEPTION, "")
     waiting = await shop.begin_wait(1)
     await until(lambda: shop.requests["read"] > 3)
     shop.may_end.set()

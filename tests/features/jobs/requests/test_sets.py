@@ -9,17 +9,12 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.shares.delayed import RecordLocation
-from redbroker.features.jobs.requests.permissions import CALL_PERMISSIONS
-from redbroker.features.jobs.storage.redis_sets import RedisSets
 from redbroker.security.permissions import Permission
 from tests.broker.conftest import worker as worker
-from tests.features.jobs.app.sets.test_job_set import Scanner
 from tests.features.jobs.remote.test_store import app_of
 from tests.support.queue_calls import ID, MEMBER_BATCH, Team
-from tests.support.remote_engines import redirect
-from tests.support.servers import Server
 from tests.support.teams import Teams, running_teams
 from tests.support.worker import DirectWorker, a_batch
 
@@ -84,21 +79,6 @@ async def test_a_cancel_is_audited(shop: Team, caplog: pytest.LogCaptureFixture)
 
 def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-
-
-@pytest.mark.slow
-async def test_an_earlier_worker_refuses_only_sets(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    redirect(monkeypatch, valkey, kafka=None)
-    for call in CALL_PERMISSIONS.keys() & vars(RedisSets):
-        monkeypatch.delitem(CALL_PERMISSIONS, call)
-    scanner = Scanner(valkey.url)
-    async with scanner.app:
-        with pytest.raises(KafkaError, match="too old for job sets"):
-            await scanner.scan(1)
-        assert await (await scanner.read.options(result=True).send(2)).result() == 4
-    assert list_warnings(caplog) == []
 
 
 @pytest.fixture

@@ -128,7 +128,7 @@ async def test_copied_or_broken_headers_set_no_limit(valkey: Server) -> None:
     async def forward(job: Job) -> None:
         assert job.headers == []
         await sleeper.sleep.options(headers=job.record.headers).send("copy")
-        await app.send("work", value, headers=job.record.headers[::-1])  # in the order of version 0.10.0
+        await app.send("work", value, headers=job.record.headers[::-1])  # the limits come before rb-sent
         await app.send("work", value, headers={"rb-sent": "", "rb-time-limits": "timeout_s=nan,x=1,timeout_s=-1,"})
 
     async with app:

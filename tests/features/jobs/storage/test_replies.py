@@ -36,7 +36,7 @@ async def test_a_reply_reaches_only_its_own_request(caller: Engine) -> None:
 @pytest.mark.parametrize(
     ("result", "delay_s", "is_sent"),
     [(b"=1", 0, False), (b"=1", 2 * FIRST_READ_S, True), (b"=" + b"1" * REPLY_BYTES_MAX, 0, True)],
-    ids=["earlier worker", "slow", "large"],
+    ids=["no message", "slow", "large"],
 )
 async def test_only_a_missing_message_pauses_the_channel(
     caller: Engine, result: bytes, delay_s: float, is_sent: bool

@@ -5,5 +5,5 @@
     ../answers.py   the exceptions that are replies, and no failures
 
 A request is a job with `result=` and `expires=`, and with the header `redbroker-request`. With it, a worker
-runs it at most once, and stores no dead letter. A worker of 0.11.0 ignores the header, and replies as to any such job.
+runs it at most once, and stores no dead letter.
 """

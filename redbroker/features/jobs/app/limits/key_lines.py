@@ -1,18 +1,16 @@
-"""Keeps the jobs of each key in the order of the log: see `lua/lib/key_lines.lua`.
+"""Keeps the jobs of each key in the order of the log.
 
     lock ─► line_up ─► in the front ─► the job runs ─► advance: it leaves, and the next one is woken
                └─────► behind it: parked
 
-Workers of 0.10.0 lack these calls. Through them, a job only stays behind the parked jobs of its key.
+`lua/lib/key_lines.lua` describes the lines.
 """
 
-import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.features.jobs.app.limits.key_names import NO_LINE, KeyNames
 from redbroker.features.jobs.storage.store import (
@@ -24,7 +22,6 @@ from redbroker.features.jobs.storage.store import (
 )
 
 if TYPE_CHECKING:
-    from redbroker.client.clock import Clock
     from redbroker.engine.metadata.topic import Topic
     from redbroker.features.jobs.app.limits.parked_jobs import ParkedJobs
     from redbroker.features.jobs.app.locked_partition import LockedJob
@@ -34,7 +31,6 @@ if TYPE_CHECKING:
 ONLY_READ = 0
 """In place of the size of a front, for a job that this process does not want to start."""
 WOKEN_MAX = 2_000
-EARLIER_WORKER_S = 30.0
 
 LockJobs = Callable[[int], Awaitable[list[int]]]
 """Locks up to so many jobs for their first attempt, and returns their sorted offsets."""
@@ -58,7 +54,6 @@ class KeyLines:
         store: QueueStore,
         parked: ParkedJobs,
         job_log: JobLog,
-        clock: Clock,
         *,
         member_id: str,
         lock_ms: int,
@@ -68,7 +63,6 @@ class KeyLines:
         self._store = store
         self._parked = parked
         self._job_log = job_log
-        self._clock = clock
         self._member_id = member_id
         self._lock_ms = lock_ms
         self._take_jobs = take_jobs
@@ -76,7 +70,6 @@ class KeyLines:
         self._has_waiting = False  # in the lines of the current `advance`
         self._woken = OrderedDict[tuple[str, int, int], bool]()  # these jobs are in a front, so they need no call
         self._moves = defaultdict[tuple[str, int], Moves](Moves)  # by topic and partition
-        self._earlier_worker_until_s = -math.inf
 
     async def line_up(self, jobs: Sequence[LockedJob]) -> list[LockedJob]:
         """Park those new jobs of a partition whose turn it is not. Return those in side lines. Raises KafkaError."""
@@ -93,14 +86,8 @@ class KeyLines:
     async def _line_up_in(self, lines: Mapping[LockedJob, str]) -> None:
         if not any(lines.values()):
             return
-        if self._clock.now_s() >= self._earlier_worker_until_s:
-            try:
-                for chunk in split_into_chunks(list(lines.items()), PARKED_PER_CALL_MAX):
-                    await self._line_up_chunk(dict(chunk))
-                return
-            except KafkaError as error:
-                self._note_earlier_worker(error)
-        await self._parked.park_behind_older({job: line for job, line in lines.items() if line})
+        for chunk in split_into_chunks(list(lines.items()), PARKED_PER_CALL_MAX):
+            await self._line_up_chunk(dict(chunk))
 
     def leave(self, job: LockedJob, lines: Iterable[str]) -> None:
         """Let the next `advance` take a job out of its lines."""
@@ -117,16 +104,11 @@ class KeyLines:
         """Wake up to so many jobs of each line, and return whether others still wait there. Raises KafkaError."""
         moves = self._moves
         self._moves = defaultdict(Moves)
-        if self._clock.now_s() >= self._earlier_worker_until_s:
-            unused_counts = defaultdict(int, counts)
-            self._has_waiting = False
-            try:
-                for topic, partition in self._parked.order_partitions() if counts or moves else ():
-                    await self._advance_in(topic, partition, unused_counts, moves[topic.name, partition])
-                return self._has_waiting
-            except KafkaError as error:
-                self._note_earlier_worker(error)
-        return await self._parked.wake_keys(counts)
+        unused_counts = defaultdict(int, counts)
+        self._has_waiting = False
+        for topic, partition in self._parked.order_partitions() if counts or moves else ():
+            await self._advance_in(topic, partition, unused_counts, moves[topic.name, partition])
+        return self._has_waiting
 
     async def _line_up_chunk(self, lines: Mapping[LockedJob, str]) -> None:
         """Make the calls for some jobs. This process keeps those that may start, or all after an error."""
@@ -190,9 +172,3 @@ class KeyLines:
             if len(self._woken) > WOKEN_MAX:  # another process has taken that job
                 self._woken.popitem(last=False)
         return sorted(set(woken_offsets)) if are_locked else []
-
-    def _note_earlier_worker(self, error: KafkaError) -> None:
-        """Avoid the calls for a while if a worker lacks them. Raise any other error."""
-        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise error
-        self._earlier_worker_until_s = self._clock.now_s() + EARLIER_WORKER_S

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import INTERVAL_S
 from redbroker.base.troubles import Line, Troubles
 from redbroker.base.types import split_into_chunks
@@ -103,18 +103,6 @@ class ParkedJobs:
             return []
         return [job for job in jobs if job.record.offset > first_offset]
 
-    async def park_behind_older(self, lines: Mapping[LockedJob, str]) -> None:
-        """Park those jobs of one partition in whose line an older job is parked."""
-        jobs_by_line = defaultdict[str, list["LockedJob"]](list)
-        for job, line in lines.items():
-            jobs_by_line[line].append(job)
-        topic, partition = next(iter(lines)).partition.share.topic_partition
-        for chunk in split_into_chunks(list(jobs_by_line), LIMITED_FUNCTIONS_MAX):
-            results = await self._store.wake(topic, partition, dict.fromkeys(chunk, 0))
-            for line, (_, first_offset) in zip(chunk, results, strict=True):
-                if first_offset != NONE_PARKED:
-                    await self.park_under(line, [job for job in jobs_by_line[line] if job.record.offset > first_offset])
-
     async def scan_keys(self) -> list[str]:
         """Return names of keys under which jobs may be parked. If there are many, the next call continues."""
         all_names = []
@@ -127,12 +115,10 @@ class ParkedJobs:
             all_names += names
         return all_names
 
-    async def wake_keys(self, counts: Mapping[str, int]) -> bool:
-        """Wake jobs of each key until so many can be locked, in their turn or not. Return whether any waits."""
-        waiting_names = set[str]()
+    async def wake_keys(self, counts: Mapping[str, int]) -> None:
+        """Wake jobs of each key until so many can be locked, in their turn or not."""
         for chunk in split_into_chunks(list(counts.items()), LIMITED_FUNCTIONS_MAX):
-            waiting_names |= await self._wake_in(self.order_partitions(), dict(chunk))
-        return bool(waiting_names)
+            await self._wake_in(self.order_partitions(), dict(chunk))
 
     async def wake(self, counts: Mapping[str, int]) -> None:
         """Wake up to so many jobs of each function, for any process, and note which functions have more."""
@@ -217,8 +203,6 @@ class RemovedLimits:
             await self._wake_all()
             await self._probe_keys()
         except KafkaError as error:
-            if error.code is ErrorCode.UNSUPPORTED_VERSION:
-                return False  # such a worker parks no jobs
             if not error.retriable:
                 message = "Queue %s: looking for jobs that wait for a removed limit failed, and is repeated: %s"
                 line = Line(log, logging.WARNING, message, self._queue.name, error)
@@ -244,12 +228,8 @@ class RemovedLimits:
             self._key_probes_left = KEY_PROBES
         if not self._key_probes_left:
             return
-        try:
-            while await self._wake_some_keys():
-                await self._clock.sleep_at_least(WAKE_INTERVAL_S)
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # such a worker has only the other limits
-                raise
+        while await self._wake_some_keys():
+            await self._clock.sleep_at_least(WAKE_INTERVAL_S)
         self._key_probes_left -= 1
 
     async def _wake_some_keys(self) -> bool:

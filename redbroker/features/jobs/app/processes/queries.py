@@ -65,7 +65,7 @@ def cancel_queries() -> int | None:
     try:
         connections = [connection for connection in _list_connections() if connection.info.transaction_status == ACTIVE]
         for connection in connections:
-            if hasattr(connection, "cancel_safe"):  # since psycopg 3.2
+            if hasattr(connection, "cancel_safe"):  # psycopg2 lacks it
                 connection.cancel_safe(timeout=CANCEL_TIMEOUT_S)
             else:
                 connection.cancel()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import run_until_first_ends
 from redbroker.base.error_text import format_error
-from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.resent_header import is_resent
 from redbroker.base.troubles import Line, Troubles
 from redbroker.engine.log.log import gather_results
@@ -40,8 +40,6 @@ CALL_TIMEOUT_S = 5.0
 PAUSE_S = 0.05
 """The pause for each set that was checked, so that very many sets leave time for the jobs."""
 RETRY_S = 2.0
-EARLIER_WORKER_S = 60.0
-"""The delay after a worker has said that it does not know sets."""
 FINAL_DELAY_MS_MIN = 500
 FINAL_DELAY_MS_MAX = 30_000
 """A final job that waits for a repair looks again after a quarter of its age, within these limits."""
@@ -124,7 +122,7 @@ class SetKeeper:
                 await self._check_due_and_wait(topic)
             except KafkaError as error:
                 log.debug("%s: looking for job sets failed, and is repeated: %s", topic_name, error)
-                await asyncio.sleep(EARLIER_WORKER_S if error.code is ErrorCode.UNSUPPORTED_VERSION else RETRY_S)
+                await asyncio.sleep(RETRY_S)
 
     async def check_all_in_test(self, engine: Engine) -> bool:
         """Check each running set now, because the clock of a test stands still. Return whether one has advanced."""
@@ -183,12 +181,7 @@ class SetKeeper:
         """Return whether no other final job with the same unique key is under way. Raises KafkaError."""
         if find_header(final_job, AFTER_SET_HEADER) != store.set_id.id.encode():
             return True  # it has no key, or continues a chain, whose earlier final jobs may be waiting for it
-        try:
-            return await store.run(store.calls.take_final_turn)
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                raise
-            return True  # a worker of 0.10.0
+        return await store.run(store.calls.take_final_turn)
 
     async def _check_repairs(self, store: SetStore) -> bool:
         """Update a finished set. Return whether a redriven member waits or runs, or a job that one has added."""

@@ -2,7 +2,7 @@
 
     store.send(7, b"\\xff")  ─►  "arguments":[{"plain":{"image":7},"tagged":{"content":{"$bytes":"/w=="}}}]
 
-They are in a list because RedBroker 0.9 would take a tag for a dict. It rejects a list, and leaves the job to others.
+The list tells them from plain arguments, which are an object. There, a dict with the key `$bytes` is only a dict.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,7 @@
 -- job_delivery: ties the state of a job to its record, and to the member that has locked that record.
 --
 -- A delivery has the name of its `record`, the `digest` of its value, and its `holder`: the attempt and the member.
--- Without a `record`, the caller is no delivery, or is of a version that names none. Then nothing is checked.
+-- Without a `record`, the caller is no delivery. Then nothing is checked.
 --
 -- If the state does not show that a delivery may change it, the script replies with `ask_partition`. The caller checks
 -- the record and its lock (shares/deliveries.py), and repeats the call with `verified`.
@@ -53,7 +53,7 @@ end
 -- Returns whether the state shows that a delivery has begun the last attempt, and that its lock has not ended.
 local function is_running_delivery(job, record_name, record_holder)
   if job.record ~= record_name or job.holder ~= record_holder then return false end
-  -- Earlier versions store only the number of their attempt.
+  -- An attempt that has begun without a delivery has stored only its number.
   local is_last = tonumber(string.match(record_holder, '^%d+')) >= job.attempt
   return is_last and job.until_ms > clock()
 end

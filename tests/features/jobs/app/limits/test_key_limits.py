@@ -9,7 +9,6 @@ import pytest
 from redbroker import Job, RedBroker, Retry
 from redbroker.client.remote.brokers import Brokers
 from redbroker.features.jobs.app.limits import key_limits
-from redbroker.features.jobs.requests.permissions import CALL_PERMISSIONS
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -266,15 +265,11 @@ async def test_the_limit_holds_for_one_process_with_a_worker_and_one_without(val
 
 
 @SCOPES
-@pytest.mark.parametrize("brokers", ["kafka", "older workers"])
 async def test_brokers_without_the_limit_are_refused(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, scope: str, brokers: str
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, scope: str
 ) -> None:
-    if brokers == "kafka":
-        has_api = Brokers.has_api
-        monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "call_queues" and has_api(self, api))
-    else:
-        monkeypatch.delitem(CALL_PERMISSIONS, "take_key_permits")
+    has_api = Brokers.has_api
+    monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "call_queues" and has_api(self, api))
     redirect(monkeypatch, valkey, kafka=None)
     with pytest.raises(ValueError, match=r"cannot have max_running_per_key= here.*Fix"):
         async with Service(valkey.url, Journal(), scope).app:

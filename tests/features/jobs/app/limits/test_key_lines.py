@@ -13,9 +13,7 @@ import pytest
 from redbroker import Job, RedBroker, Retry
 from redbroker.app.calls.probes import Finding, Probes
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.features.jobs.requests.permissions import CALL_PERMISSIONS
 from redbroker.features.jobs.storage.redis_store import RedisStore
-from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
@@ -97,17 +95,6 @@ async def test_the_order_holds_through_a_worker(valkey: Server) -> None:
         async with ledger.create_app(url), ledger.create_app(url):
             await ledger.send(draw_accounts(120), seconds=0)
             await ledger.check()
-
-
-async def test_jobs_run_through_a_worker_without_lines(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(CALL_PERMISSIONS, "line_up")
-    monkeypatch.delitem(CALL_PERMISSIONS, "advance_lines")
-    redirect(monkeypatch, valkey, kafka=None)
-    ledger = Ledger()
-    async with ledger.create_app(valkey.url):
-        await ledger.send(draw_accounts(60), seconds=0)
-        await until(lambda: len(ledger.ended) == 60)
-    assert ledger.attempts == {1}
 
 
 @pytest.mark.virtual_time

@@ -10,7 +10,6 @@ import pytest
 from redbroker import Job, RedBroker, Retry
 from redbroker.client.remote.brokers import Brokers
 from redbroker.features.jobs.app.limits.parsing import parse_limit
-from redbroker.features.jobs.requests.permissions import CALL_PERMISSIONS
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -312,15 +311,11 @@ async def test_a_test_settles_when_all_jobs_have_had_their_turn(scope: str) -> N
 
 
 @SCOPES
-@pytest.mark.parametrize("brokers", ["kafka", "older workers"])
 async def test_brokers_without_limits_are_refused_at_the_start(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, scope: str, brokers: str
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, scope: str
 ) -> None:
-    if brokers == "kafka":
-        has_api = Brokers.has_api
-        monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "call_queues" and has_api(self, api))
-    else:
-        monkeypatch.delitem(CALL_PERMISSIONS, "take_permits")
+    has_api = Brokers.has_api
+    monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "call_queues" and has_api(self, api))
     redirect(monkeypatch, valkey, kafka=None)
     with pytest.raises(ValueError, match=r"cannot have rate= or max_running= here.*Fix"):
         async with build_service(valkey.url, Journal(), scope, max_running=1).app:

@@ -235,7 +235,7 @@ def test_other_refusals(carry: Any) -> None:
 
 @pytest.mark.parametrize("annotation", [Any, dict, dict[str, Any], dict[str, list[str]]])
 @pytest.mark.parametrize("tags", [["a"], ["a", "b"]])
-def test_a_form_is_stored_as_json_that_earlier_versions_read(annotation: Any, tags: list[str]) -> None:
+def test_a_form_is_stored_as_plain_json(annotation: Any, tags: list[str]) -> None:
     form = MultiValueDict({"name": ["ann"], "tag": tags})
     expected = dict(form.lists())
     assert json.loads(make_signature(annotation).encode((form,), {}))["arguments"] == {"value": expected}
@@ -252,7 +252,7 @@ def test_only_lists_that_no_annotation_asks_for_are_logged(
     assert ("a list for each key" in caplog.text) == (annotation is dict)
 
 
-def test_the_stored_form_is_one_that_earlier_versions_reject() -> None:
+def test_tagged_arguments_are_stored_in_a_list() -> None:
     def store(image: int, content: bytes = None, *more: Any, **options: Any) -> None: ...  # noqa: RUF013
 
     signature = Signature(store, "f")
