@@ -50,7 +50,7 @@ class Cluster(NamedTuple):
 class TableState(NamedTuple):
     """What a relay knows about a table when it decides.
 
-    cluster            the one to which the table belongs. A table of 0.8 has none
+    cluster            the one to which the table belongs. None until a relay has claimed it
     is_locked          another relay holds the lock
     has_foreign_rows   rows wait that may be meant for another storage than that of this process
     """

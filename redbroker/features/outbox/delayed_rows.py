@@ -2,13 +2,10 @@
 
 The relay hands such a row to Redis at once, but only after the ordinary rows of its key that are in the table. So after
 an outage of the relay, an overdue deadline does not pass a payment that was added in time. Because of the other hash,
-a delayed row that fails holds up no ordinary one, whichever version the relay has.
+a delayed row that fails holds up no ordinary one.
 
-Relays up to 0.11 know no delayed events. The row looks to them like a job of a queue that they do not declare, so they
-leave it to another relay: see `handover.py`.
+A stored row can also have a `job` in its details, which names no real queue. It is ignored.
 """
-
-from typing import Any
 
 PREFIX = '{"due_ms": "'
 DIGITS = 16
@@ -18,14 +15,11 @@ DUE_MS = (
     f" THEN CAST(substr(details, {len(PREFIX) + 1}, {DIGITS}) AS BIGINT) ELSE 0 END"
 )
 """`parse_due_ms` in SQL."""
-NO_QUEUE = "of delayed events, which needs a later version of RedBroker"
-"""No queue can have this name. Earlier relays show it in the error of the row."""
 
 
-def build_delay_details(due_ms: int) -> dict[str, Any]:
-    """Return the fields with which the `details` of a delayed row begin."""
-    job = {"queue": NO_QUEUE, "function": "", "unique": "", "keep_ms": 0, "due_ms": due_ms}
-    return {"due_ms": f"{due_ms:0{DIGITS}}", "job": job}
+def build_delay_details(due_ms: int) -> dict[str, str]:
+    """Return the field with which the `details` of a delayed row begin."""
+    return {"due_ms": f"{due_ms:0{DIGITS}}"}
 
 
 def parse_due_ms(details: str) -> int:

@@ -4,8 +4,8 @@ Such a process may be a service, or a script whose address was forgotten. The st
 in the hash `MetaKeys.outbox_marks`:
 
 marks         a JSON list of the last storage ids with which it was used. A new host name or folder changes the id
-topic:NAME    1 if a relay of 0.8 has sent events to this topic, else 0. It is stored before a later relay sends there,
-              because the records do not show their relay's version
+topic:NAME    1 if this topic had events of an outbox before it had this field, else 0. They came from rows without
+              an origin. It is stored before a relay sends there, because a record does not show the origin of its row
 """
 
 import json
@@ -32,11 +32,11 @@ SEARCHED_BYTES = 1 << 20
 async def load_embedded_storage_ids(engine: Engine, topic_names: Iterable[str]) -> set[str]:
     """Return the storage ids whose rows are meant for this storage. Call it before sending any.
 
-    They include `NO_STORAGE_ID` if a relay of 0.8 has sent events to one of the topics. Raises `KafkaError`.
+    They include `NO_STORAGE_ID` if one of the topics has got rows without an origin. Raises `KafkaError`.
     """
     storage_ids = set(await _remember_storage_id(engine))
     for name in list(topic_names):
-        if await _has_events_of_earlier_relay(engine, name):
+        if await _has_events_without_origin(engine, name):
             storage_ids.add(NO_STORAGE_ID)
     return storage_ids
 
@@ -52,7 +52,7 @@ async def _remember_storage_id(engine: Engine) -> list[str]:
     return storage_ids
 
 
-async def _has_events_of_earlier_relay(engine: Engine, topic_name: str) -> bool:
+async def _has_events_without_origin(engine: Engine, topic_name: str) -> bool:
     """Return whether the topic had events of an outbox when this was first asked."""
     key = MetaKeys(engine.settings.key_prefix).outbox_marks
     field = f"topic:{topic_name}"

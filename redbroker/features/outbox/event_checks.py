@@ -38,7 +38,7 @@ class EventChecks:
     def check(self, event: Event) -> None:
         """If `send` would reject the event, raise the error of `send`, or warn once for each topic.
 
-        For a delayed event, it always raises. The warning exists for programs that earlier versions have accepted.
+        For a delayed event, it always raises.
         """
         try:
             self._raise_if_rejected(event)

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 REGISTRY_S = 1.0
 """How long an attempt to send an event waits for a schema registry."""
 NOT_DECLARED = "The process that sends does not declare"
-"""Begins the error of a row that another process may be able to send. Relays of all versions store these words."""
+"""Begins the error of a row that another process may be able to send. `handover.py` finds rows by these words."""
 
 
 class Event(NamedTuple):
@@ -165,7 +165,6 @@ def make_job_event(
     }
     if unique_until == "start":
         job_headers.append((UNIQUE_UNTIL_HEADER, unique_until))
-        job.update(unique="", unique_until_start=options.unique)  # see `get_unique_key`
     if queue._stores_calls:
         job["stores_call"] = True
     _, value_bytes = queue.sender.to_bytes(options.topic, None, value)

@@ -29,8 +29,7 @@ DENIED_CODES = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZAT
 def get_unique_key(job: dict[str, Any]) -> str:
     """Return the unique key in the options of a row, or an empty string.
 
-    With `unique_until="start"`, it has a field of its own. A relay of 0.9.0 then sends the job without a check for
-    duplicates. It would otherwise drop the job while an earlier one runs.
+    A stored row of a job with `unique_until="start"` can have it in the field `unique_until_start` instead.
     """
     return job.get("unique") or job.get("unique_until_start") or ""
 

@@ -1,7 +1,7 @@
 """Each row has an origin: who has added it. A relay that does not own the table sends only rows of its own storage.
 
 The origin is in the column `details`: `storage` is a storage id, the hash of an address, and `process` a random name.
-The rows of 0.8 have neither.
+A stored row can lack both.
 """
 
 import functools
@@ -50,11 +50,6 @@ def parse_storage_id(event: Event) -> str:
     """Return the id of the storage with which an event was added, or `NO_STORAGE_ID`."""
     storage_id: str = json.loads(event.details).get("storage", NO_STORAGE_ID)
     return storage_id
-
-
-def lacks_origin(event: Event) -> bool:
-    """Return whether 0.8 has added an event. This also works if its details are damaged."""
-    return '"storage": ' not in event.details
 
 
 def make_storage_id(settings: Settings) -> str:

@@ -331,7 +331,7 @@ class Relay(Runner):
         rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count, is_idle=is_idle)
         if rows:
             self._pace.note_read(began_s, len(rows))
-            self._wakeups.note_new_row(rows[0].event)
+            self._wakeups.note_new_rows()
             await self._dispatcher.send(rows, ROUND_S)
         return bool(rows)
 

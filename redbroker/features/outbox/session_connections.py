@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import Any
 
 from redbroker.client.config import warn_once
-from redbroker.features.outbox.sqlalchemy_internals import as_if_flushing, list_binds, list_connections, list_mappers
+from redbroker.features.outbox.sqlalchemy_internals import as_if_flushing, list_connections, list_mappers
 
 TWO_CONNECTIONS = (
     "A session has two connections to the database {database} in a transaction with outbox.add or inbox.is_new. They"
@@ -152,7 +152,7 @@ def _can_write(bind: Any, url: Any) -> bool:
 def _find_flush_bind(session: Any, url: Any) -> Any:
     """Return the bind on which a flush writes all models of this database, else its default, else None."""
     has_own_routing = type(session).get_bind is not import_module("sqlalchemy.orm").Session.get_bind
-    if not has_own_routing and not list_binds(session):
+    if not has_own_routing and not session.binds:
         return None
     with as_if_flushing(session):
         binds = {_ask_for_bind(session, mapper=mapper) for mapper in list_mappers()}
@@ -166,7 +166,8 @@ def _find_flush_bind(session: Any, url: Any) -> Any:
 def _choose_any_connection(session: Any, url: Any) -> Any:
     """Return the connection of the first bind with this database, beginning with the default, or else of any bind."""
     default_bind = _ask_for_bind(session)
-    binds = [bind for bind in (default_bind, *list_connections(session), *list_binds(session)) if bind is not None]
+    candidates = (default_bind, *list_connections(session), *session.binds.values())
+    binds = [bind for bind in candidates if bind is not None]
     if not binds:
         return session.connection()
     matching_binds = (bind for bind in binds if _is_same_database(bind.engine.url, url))

@@ -76,12 +76,6 @@ def list_connections(session: Any) -> list[Any]:
     return list(dict.fromkeys(connections))
 
 
-def list_binds(session: Any) -> list[Any]:
-    """Return the engines and connections in the `binds` of a session."""
-    binds = session.binds if hasattr(session, "binds") else session._Session__binds  # private before 2.1
-    return list(binds.values())
-
-
 def list_mappers() -> list[Any]:
     """Return the mappers of all models in this process, or none if SQLAlchemy does not show them."""
     list_registries = getattr(import_module("sqlalchemy.orm.mapper"), "_all_registries", list)

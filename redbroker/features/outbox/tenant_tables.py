@@ -15,7 +15,8 @@ SERVED_TABLES = """SELECT 1 FROM pg_class WHERE relname = 'redbroker_relay'
     AND (pg_relation_size(pg_class.oid) > 0 OR pg_stat_get_tuples_deleted(pg_class.oid) > 0)"""
 """The tables redbroker_relay that have ever had a row. This needs no permission to read them.
 
-A relay of 0.8 deletes its only row when it stops. The page stays until VACUUM, and the statistics until a crash.
+A table without a cluster is empty after its relay has stopped. The page stays until VACUUM, and the statistics until
+a crash.
 """
 FOUND_TABLE_ID = "COALESCE(CAST(CAST(to_regclass('redbroker_outbox') AS oid) AS bigint), 0)"
 """The id of the outbox that `search_path` finds, or 0."""

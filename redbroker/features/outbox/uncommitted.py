@@ -105,9 +105,7 @@ def watch_session(session: Any, connection: Any, topic: str, *, began_transactio
 
 
 def _is_bound_to(session: Any, connection: Any) -> bool:
-    """Return whether a session may have got this connection from its caller, and not from an engine."""
-    if not hasattr(session, "binds"):  # it is public since SQLAlchemy 2.1
-        return connection.engine is not session.bind
+    """Return whether a session has got this connection from its caller, and not from an engine."""
     return connection is session.bind or connection in session.binds.values()
 
 

@@ -4,8 +4,8 @@ NOTIFY makes the commits of a database wait for each other. So `add` notifies on
 that finds rows polls. An advisory lock shows which is the case: the relay holds it while it sleeps, and `add` tries to
 share it until its commit. If `add` gets it, the relay cannot fall asleep before that commit. If not, `add` notifies.
 
-Notifications can be lost without an error: poolers drop them, and the `add` of 0.8.0 sends none. So the relay sleeps
-only after one has arrived, still counts the rows meanwhile, and polls again if it finds one without a notification.
+Notifications can be lost without an error: poolers drop them. So the relay sleeps only after one has arrived, still
+counts the rows meanwhile, and polls again if it finds one without a notification.
 """
 
 import asyncio
@@ -16,10 +16,8 @@ from collections.abc import Callable
 from importlib import import_module
 
 from redbroker.features.outbox.database import Database, Statements, describe_error
-from redbroker.features.outbox.events import Event
 from redbroker.features.outbox.listener import Listener, open_listener
 from redbroker.features.outbox.obstacles import build_obstacle_query
-from redbroker.features.outbox.origins import lacks_origin
 from redbroker.features.outbox.prechecks import is_direct
 
 log = logging.getLogger(__name__)
@@ -39,8 +37,6 @@ RECONNECT_S = 5.0
 """It doubles with each attempt that fails, up to `DISTRUST_S`."""
 DISTRUST_S = 300.0
 """How long the relay polls after a notification has not arrived."""
-OLD_SENDER_S = 86_400.0
-"""How long the relay polls after a row of 0.8.0."""
 
 LOCK_CLASS = 0x52424F58  # "RBOX"
 TABLE_ID = "CAST(CAST(CAST('redbroker_outbox' AS regclass) AS oid) AS integer)"  # each schema can have such a table
@@ -104,12 +100,10 @@ class Wakeups:
         self._awake_until_s = max(self._awake_until_s, time.monotonic() + AWAKE_S)
         self._end_sleep()
 
-    def note_new_row(self, event: Event) -> None:
-        """Stay awake, because a read has found rows. `event` is the first of them."""
+    def note_new_rows(self) -> None:
+        """Stay awake, because a read has found rows."""
         if self._is_asleep:
             self._expects_notification = True
-        if lacks_origin(event):
-            self._awake_until_s = time.monotonic() + OLD_SENDER_S
         self.stay_awake()
 
     def stop(self) -> None:
@@ -213,7 +207,7 @@ class Wakeups:
             self._end_sleep()
         await listener.selects_row(f"SELECT pg_advisory_unlock({LOCK_CLASS}, {table_id})")
         if self._expects_notification and not await _wait_for(self._notified, ARRIVAL_S):
-            raise NoNotificationsError("a row was added without a notification, for example by an earlier version")
+            raise NoNotificationsError("a row was added without a notification")
 
     def _on_notified(self) -> None:
         self._notified.set()

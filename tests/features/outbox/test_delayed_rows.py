@@ -1,6 +1,7 @@
 """A delayed event goes from the outbox to Redis at once, but not before the other rows of its key."""
 
 import asyncio
+import json
 from datetime import UTC, datetime
 from typing import Any
 
@@ -57,6 +58,24 @@ async def test_the_delay_counts_from_add_and_holds_up_no_later_row(database: Any
         assert await t.sent(orders) == ["past", "paid", "reminder", "overdue"]
 
 
+@pytest.mark.parametrize("driver", ["pysqlite"])
+async def test_a_delayed_row_with_a_job_in_its_details_is_an_event(engine: sa.Engine) -> None:
+    app = RedBroker()
+    orders = app.topic("orders", key=str, value=str)
+    outbox = app.outbox(engine)
+    async with app.test() as t:
+        with engine.begin() as db:
+            outbox.add(db, orders, "overdue", key="ann", delay="15m")
+            details = json.loads(db.scalar(sa.text("SELECT details FROM redbroker_outbox")))
+            due_ms = int(details["due_ms"])
+            details["job"] = {"queue": "no queue", "function": "", "unique": "", "keep_ms": 0, "due_ms": due_ms}
+            db.execute(sa.text("UPDATE redbroker_outbox SET details = :details"), {"details": json.dumps(details)})
+        await t.advance("14m")
+        assert await t.sent(orders) == []
+        await t.advance("1m")
+        assert await t.sent(orders) == ["overdue"]
+
+
 @both_databases
 @pytest.mark.usefixtures("engine")
 def test_with_django(url: sa.URL) -> None:
@@ -77,7 +96,7 @@ def test_with_django(url: sa.URL) -> None:
 
 
 @pytest.mark.parametrize("driver", ["pysqlite"])
-async def test_add_and_transactions_of_handlers_need_workers_that_can_delay(
+async def test_add_and_transactions_of_handlers_are_refused_without_the_api_for_delays(
     valkey: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with running_workers(valkey.url, count=1) as [worker]:

@@ -29,9 +29,7 @@ THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database()
 SLEEPERS = (
     f"SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND database = {THIS_DATABASE}"
 )
-ADD_OF_0_8 = """INSERT INTO redbroker_outbox (event_id, topic, key_hash, details, added_ms)
-    VALUES (gen_random_uuid(), 'orders', 1, '{"headers": []}', 0)"""
-ADD_OF_0_10 = """INSERT INTO redbroker_outbox (event_id, topic, key_hash, details, added_ms)
+ADD = """INSERT INTO redbroker_outbox (event_id, topic, key_hash, details, added_ms)
     VALUES (gen_random_uuid(), 'orders', 1, '{"headers": [], "storage": "a", "process": "b"}', 0)
     RETURNING CASE WHEN NOT pg_try_advisory_xact_lock_shared(1380077400, 'redbroker_outbox'::regclass::oid::integer)
     THEN pg_notify('redbroker_outbox_' || abs('redbroker_outbox'::regclass::oid::integer), '')::text END"""
@@ -94,9 +92,9 @@ def run(engine: sa.Engine, sql: str) -> None:
         db.exec_driver_sql(sql)
 
 
-async def check_event_leaves(engine: sa.Engine, add: str = ADD_OF_0_10) -> None:
+async def check_event_leaves(engine: sa.Engine) -> None:
     await asyncio.sleep(0.15)  # time to fall asleep
-    run(engine, add)
+    run(engine, ADD)
     await until(lambda: not column(engine, "SELECT id FROM redbroker_outbox"))
 
 
@@ -251,12 +249,6 @@ async def test_the_relay_polls_while_its_listener_is_silent(
             await asyncio.wait_for(check_event_leaves(engine), 20)
         finally:
             os.kill(process_id, signal.SIGCONT)
-
-
-async def test_the_relay_stays_awake_for_a_sender_that_does_not_notify(valkey: Server, engine: sa.Engine) -> None:
-    async with run_relay(valkey, engine.url):
-        await check_event_leaves(engine, f"{ADD_OF_0_8}; {ADD_OF_0_10}")
-        await check_event_leaves(engine, ADD_OF_0_8)
 
 
 async def test_each_tenant_wakes_its_own_relay(valkey: Server, engine: sa.Engine) -> None:

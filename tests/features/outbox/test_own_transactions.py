@@ -50,8 +50,6 @@ async def test_only_the_service_is_serializable(url: sa.URL, engine: sa.Engine, 
         def configure(connection: Any, _: Any) -> None:
             connection.cursor().execute("SET default_transaction_isolation = serializable")
             connection.commit()
-            if url.get_driver_name() == "asyncpg":  # older versions of SQLAlchemy override the server's default
-                connection.set_isolation_level(None)
 
         if set_by == "connect event":
             service.listen("connect", configure)

@@ -48,7 +48,7 @@ class Process:
             self.outbox.add(db, self.orders, value)
 
     def add_unmarked(self, value: str) -> None:
-        """Add a row as 0.8 does."""
+        """Add a row without an origin."""
         self.add(value)
         with self.engine.begin() as db:
             row_id, stored = db.execute(sa.text("SELECT id, details FROM redbroker_outbox ORDER BY id DESC")).first()
@@ -235,16 +235,14 @@ async def test_a_process_without_an_address_never_claims_a_table(valkey: Server,
 
 
 async def store_without_relay(headers: dict[str, str]) -> None:
-    """Store a record in the embedded storage, which no relay of this version has seen then."""
+    """Store a record in the embedded storage, which no relay has seen then."""
     app = RedBroker()
     orders = app.topic("orders", value=str, partitions=1)
     async with app:
         await orders.send("earlier", headers=headers)
 
 
-async def test_a_service_without_an_address_sends_the_rows_of_its_earlier_version(
-    valkey: Server, engine: sa.Engine
-) -> None:
+async def test_a_service_without_an_address_sends_its_rows_without_an_origin(valkey: Server, engine: sa.Engine) -> None:
     await store_without_relay({"outbox-id": "orders/1"})
     service = Process(engine, None)
     for value in ("a", "b"):  # also after a restart
@@ -255,7 +253,7 @@ async def test_a_service_without_an_address_sends_the_rows_of_its_earlier_versio
     assert "no storage address" in await service.be_refused()
 
 
-async def test_what_a_script_has_sent_gives_it_no_rows_of_an_earlier_version(valkey: Server, engine: sa.Engine) -> None:
+async def test_what_a_script_has_sent_gives_it_no_rows_without_an_origin(valkey: Server, engine: sa.Engine) -> None:
     await store_without_relay({"other": "header"})
     script = Process(engine, None)
     await script.serve("own")
@@ -304,8 +302,10 @@ async def test_a_replaced_redis_gets_no_rows_of_the_earlier_one(
     assert (service.arrived, successor.arrived) == ({"a", "c", "d"}, {"b"})
 
 
-async def test_a_table_is_not_claimed_while_an_earlier_version_serves_it(valkey: Server, engine: sa.Engine) -> None:
-    column(engine, "INSERT INTO redbroker_relay VALUES ('relay', 'earlier', 9e15) RETURNING id")
+async def test_a_table_is_not_claimed_while_a_relay_without_a_cluster_serves_it(
+    valkey: Server, engine: sa.Engine
+) -> None:
+    column(engine, "INSERT INTO redbroker_relay VALUES ('relay', 'other', 9e15) RETURNING id")
     states_read = []
 
     @sa.event.listens_for(engine, "checkout")

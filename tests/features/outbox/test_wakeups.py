@@ -259,7 +259,7 @@ async def test_after_a_row_without_a_notification_the_relay_polls(
     async with service.app:
         await until(lambda: is_asleep(service))
         monkeypatch.setattr(wakeups, "ARRIVAL_S", 0.05)
-        monkeypatch.setattr(outbox, "WAKE_RELAY", "true")  # as 0.8.0 adds
+        monkeypatch.setattr(outbox, "WAKE_RELAY", "true")  # so `add` does not notify
         service.commit(engine, "ann:1")
         await until(lambda: watch.stored == ["ann:1"] and "without a notification" in caplog.text)
         await wait_for_polls(watch)
