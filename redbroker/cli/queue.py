@@ -269,7 +269,7 @@ def run(
                 print_note(format_pause_note(name))
             elif not queue["workers"]:
                 print_note(f"no process works on {name} now, so the job waits")
-            if queue.get("limits"):
+            if queue["limits"]:
                 print_note(f"the job still waits until its limits in {name} have room")
             for note in format_limit_notes(queue):
                 print_note(note)
@@ -375,7 +375,7 @@ def format_pause_note(name: str) -> str:
 
 def format_limit_notes(queue: QueueRow) -> list[str]:
     """Return a line for each limit that holds jobs back, or that some processes of the queue do not have."""
-    limits = queue.get("limits", [])
+    limits = queue["limits"]
     sentences = describe_waits(limits) + describe_differences(limits)
     return [f"{queue['queue']}: {sentence}" for sentence in sentences]
 
@@ -396,7 +396,7 @@ def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
     outage_lines: list[str] = []
     limit_lines: list[Text] = []
     for row in rows:
-        outage_lines += [f"{row['queue']}: {describe_outage(outage)}" for outage in row.get("outages", [])]
+        outage_lines += [f"{row['queue']}: {describe_outage(outage)}" for outage in row["outages"]]
         limit_lines += map(Text, format_limit_notes(row))
     return Lines(build_table(table_rows), *pause_lines, *outage_lines, *limit_lines, *error_lines)
 
@@ -508,7 +508,7 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
         }
         for row in queue["next_delayed"] or ()
     ]
-    has_expired_jobs = any(row.get("expired") for row in queue["functions"])
+    has_expired_jobs = any(row["expired"] for row in queue["functions"])
     functions = [
         {
             "function": row["function"],
@@ -521,7 +521,7 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
         }
         for row in queue["functions"]
     ]
-    has_key_limits = any("max_running_per_key" in row for row in queue.get("limits", []))
+    has_key_limits = any("max_running_per_key" in row for row in queue["limits"])
     limits = [
         {
             "limit of": row["function"] or "the queue",
@@ -533,19 +533,19 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
             # While the limit of the queue has room, its jobs wait for something else.
             "waiting": row["waiting"] if row["function"] or row["waits_for"] else 0,
         }
-        for row in queue.get("limits", [])
+        for row in queue["limits"]
     ]
     configs = [{"group config": name, "value": value} for name, value in (queue["configs"] or {}).items()]
     tables: list[Sequence[Mapping[str, object]]] = [limits, functions, schedules, delayed, configs]
     lines: list[RenderableType] = [render_summary([queue]), "", *render_details(queue)]
-    if sets := queue.get("sets"):
+    if sets := queue["sets"]:
         lines += ["", render_sets(sets)]
-    if queue.get("has_more_sets"):
+    if queue["has_more_sets"]:
         lines.append("there are more job sets; --set ID shows any of them")
     for rows in tables:
         if rows:
             lines += ["", build_table(rows)]
-    for group in dict.fromkeys(queue.get("held_by") or ()):
+    for group in dict.fromkeys(queue["held_by"] or ()):
         lines += ["", Text(_format_holding_group(group))]
     return Lines(*lines)
 

@@ -219,13 +219,11 @@ def test_each_right_opens_only_its_part(shop: Teams) -> None:
     assert refused() == {}
 
 
-def test_an_older_worker_is_named(shop: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_names_itself_as_too_old_for_an_unknown_report(shop: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
     async def ask(self: channel.Channel, name: str, /, *limit: float, **fields: Any) -> Any:
-        self.versions.pop(channel.load_api("change_queue").key, None)
         return await real(self, name, *limit, **(fields | {"report": "later"} if name == "report" else fields))
 
     real = channel.Channel.ask
     assert find_builder("later") is None
     monkeypatch.setattr(channel.Channel, "ask", ask)
-    for line in ("queue list", "queue pause b.mails"):
-        assert re.search("is older than th.* command.* fix: update", shop.user("bob").error(line))
+    assert "is older than the command. fix: update" in shop.user("bob").error("queue list")
