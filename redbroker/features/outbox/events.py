@@ -12,7 +12,6 @@ from redbroker.app.calls.after_set import add_after_set_header
 from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.values.encoding import encode_parts
 from redbroker.base.durations import StartTime, parse_event_start
-from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
 from redbroker.client.tracing import load_for_sending, make_trace_headers, merge_headers
 from redbroker.engine.shares.delayed import RecordLocation, new_id
@@ -93,7 +92,6 @@ def make_record_event(
         value,
         encode_key=encoders["key"],
         encode_value=encoders["value"],
-        error_class=SerializationError,
     )
     schemas = {schema.part: schema.source for schema in topic.schemas}
     return _make_event(
