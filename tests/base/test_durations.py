@@ -599,8 +599,8 @@ def test_an_error_names_the_argument_and_what_is_right(write: Callable[[], Any],
         write()
 
 
-def test_a_duration_of_another_type_is_a_type_error() -> None:
-    with pytest.raises(TypeError):
+def test_a_duration_of_another_type_is_refused() -> None:
+    with pytest.raises(ValueError, match=r"timeout_s = \[5\] is wrong"):
         subscription(timeout_s=[5])
 
 

@@ -12,12 +12,10 @@ from tests.grafana.test_panels import FIRING
 from tests.grafana.test_problem_queries import ALERTS_BY_PROBLEM, KNOWN, format_problem
 from tests.support.firing import RULES, evaluate_rules
 from tests.support.installations import add_labels, place
-from tests.system.earlier.releases import RELEASES
+from tests.system.earlier.releases import LAST_RELEASE
 from tests.system.faults.versions import find_commit, git
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("git")]
-
-LAST_RELEASE = list(RELEASES.values())[-1]
 
 
 def list_alerts(folder: Path, rules: str, names: set[str], series: Mapping[str, str], minute: int) -> list[str]:

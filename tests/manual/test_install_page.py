@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.wire.record_set import is_compiled
 from tests.support.programs import ROOT
-from tests.system.earlier.releases import RELEASES
+from tests.system.earlier.releases import LAST_RELEASE
 
 pytestmark = pytest.mark.slow
 
@@ -73,9 +73,9 @@ def test_the_versions_in_sentences_are_those_that_are_declared_and_tested() -> N
     assert f"checked with Redis {servers['redis']}, Valkey {servers['valkey']}," in text
 
 
-def test_the_table_of_releases_has_the_tested_commits_with_the_newest_first() -> None:
-    shown = [(version, commit.strip("`")) for version, commit, _ in read_table("Releases")]
-    assert shown == list(reversed(RELEASES.items()))
+def test_the_table_of_releases_begins_with_the_tested_commit() -> None:
+    _, commit, _ = read_table("Releases")[0]
+    assert commit.strip("`") == LAST_RELEASE
 
 
 def test_the_version_command_ends_as_shown() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.kafka_clients.suites.catalogue import SUITES
 from tests.runs.parts import FAULT_SETUPS, describe_checkout, format_duration, print_results, run_part
-from tests.system.earlier.releases import RELEASES
+from tests.system.earlier.releases import LAST_RELEASE
 
 LOGS = Path("build/release")
 PROGRAMS = ("java", "mvn", "npm", "go", "kcat", "nft", "micromamba", "python3.15")
@@ -30,7 +30,6 @@ COMBINATIONS = (
 
 def list_parts(seed: int) -> dict[str, str]:
     """Return the command of each part. The seed chooses the faults and the samples."""
-    *_, last_release = RELEASES.values()
     fault_runs = {
         name: f'make faults MINUTES={FAULT_MINUTES} SEED={seed + index} ARGS="{options}"'
         for index, (name, options) in enumerate(FAULT_SETUPS.items(), start=1)
@@ -38,13 +37,13 @@ def list_parts(seed: int) -> dict[str, str]:
     # Each suite is a part: then a missing tree fails it, and its two runs fit into the time limit of a part.
     folder = shlex.quote(os.environ.get("FOLDER", ""))
     suite_runs = {
-        suite.name: f'make suites FOLDER={folder} ARGS="--only {suite.name} --earlier {last_release}"'
+        suite.name: f'make suites FOLDER={folder} ARGS="--only {suite.name} --earlier {LAST_RELEASE}"'
         for suite in SUITES
     }
     # One round is enough, because a row that seems slower gets more.
-    comparison = f"--earlier {last_release} --compared --rounds 1"
+    comparison = f"--earlier {LAST_RELEASE} --compared --rounds 1"
     return {
-        "earlier-releases": "make test-earlier-releases",
+        "last-release": "make test-last-release",
         **fault_runs,
         # In so short a time, drawn faults could lose no record. These tests plan their losses.
         "lossy": "make test-long ARGS=tests/system/test_faults_lossy.py",
@@ -56,7 +55,7 @@ def list_parts(seed: int) -> dict[str, str]:
         "sdk-over-kafka": f"make test-sdk-over-kafka SAMPLE={seed}",
         "combinations": f"make test-long SAMPLE={seed} ARGS=\"-m 'long and not matrix' {' '.join(COMBINATIONS)}\"",
         "kubernetes": "make test-long ARGS=tests/system/test_kubernetes_cluster.py",
-        "update": f'make faults FROM={last_release} MINUTES={FAULT_MINUTES} SEED={seed} ARGS="--rate 10"',
+        "update": f'make faults FROM={LAST_RELEASE} MINUTES={FAULT_MINUTES} SEED={seed} ARGS="--rate 10"',
         "stored": "make test ARGS=\"-m '' tests/system/test_stored_data.py tests/system/earlier\"",
         "redis-versions": "make test-redis-versions",
         "sdk-install": "make test-sdk-install",

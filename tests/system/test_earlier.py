@@ -1,4 +1,4 @@
-"""`make test-earlier-releases` passes only if the code of a release has run, and with today's package."""
+"""`make test-last-release` passes only if the code of the release has run, and with today's package."""
 
 import shutil
 import subprocess

@@ -16,7 +16,7 @@ import yaml
 from tests.support.control_plane import Shell, run_control_plane
 from tests.support.kubernetes import MANUAL, PRODUCTION, ROOT, WITH_OWN_REDIS, WITH_VOTERS, one
 from tests.support.servers import wait_until
-from tests.system.earlier.releases import RELEASES
+from tests.system.earlier.releases import LAST_RELEASE
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("openssl")]
 
@@ -63,8 +63,7 @@ def admin(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
 @pytest.fixture(scope="module")
 def last_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("release")
-    *_, commit = RELEASES.values()
-    archive = subprocess.run(["git", "archive", commit, "deploy"], cwd=ROOT, capture_output=True, check=True)
+    archive = subprocess.run(["git", "archive", LAST_RELEASE, "deploy"], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     return folder
 
@@ -154,10 +153,11 @@ def test_the_single_files_replace_those_of_the_last_release(shell: Shell, last_r
     wait_for_pods(shell)
 
 
-def test_the_quota_rejects_the_job_of_version_0_9(shell: Shell) -> None:
+def test_the_quota_rejects_a_job_without_resources(shell: Shell) -> None:
     """This shows that the other tests can fail."""
+    commit = "00e529e4"  # its job asks for no CPU and memory
     set_quota(shell)
-    manifests = shell.run(f"git -C {ROOT} show {RELEASES['0.9.0']}:deploy/kubernetes-quorum.yaml")
+    manifests = shell.run(f"git -C {ROOT} show {commit}:deploy/kubernetes-quorum.yaml")
     shell.run("kubectl apply -f -", manifests)
     wait_until(lambda: "failed quota" in str(shell.get("events")), what="the quota rejects a pod")
     wait_until(lambda: list_incomplete_workloads(shell) == ["cluster-init"], what="only the job has no pod")

@@ -14,7 +14,6 @@ from tests.support.checkouts import Checkout
 from tests.support.children import runs
 from tests.support.programs import ROOT
 from tests.support.servers import wait_until
-from tests.system.earlier.releases import RELEASES
 
 pytestmark = pytest.mark.slow
 
@@ -100,7 +99,7 @@ def test_a_run_without_the_tree_of_a_suite_does_not_begin(checkout: Checkout, mo
 
 
 def test_suites_and_benchmarks_run_beside_the_last_release(checkout: Checkout, monkeypatch) -> None:
-    monkeypatch.setitem(RELEASES, "99.0.0", "0123abcd")
+    monkeypatch.setattr(release, "LAST_RELEASE", "0123abcd")
     assert release.main(["aiokafka", "speed", "speed-sdk"]) is None
     assert checkout.list_calls() == [
         "suites FOLDER=build/the trees ARGS=--only aiokafka --earlier 0123abcd",

@@ -12,7 +12,7 @@ from redbroker.engine.rules.done_records import parse_done
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.system.earlier import waiting_service
-from tests.system.earlier.releases import RELEASES
+from tests.system.earlier.releases import LAST_RELEASE
 from tests.system.faults.versions import ROOT, find_commit, git
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -25,9 +25,8 @@ NO_BAD_ORDER = 1_000
 @pytest.fixture(scope="module")
 def old_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the package of the last release, and today's tests."""
-    *_, commit = RELEASES.values()
     folder = tmp_path_factory.mktemp("release")
-    archive = git("archive", find_commit(commit), "redbroker").stdout
+    archive = git("archive", find_commit(LAST_RELEASE), "redbroker").stdout
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
     (folder / "tests").symlink_to(ROOT / "tests")
     return folder

@@ -12,7 +12,7 @@ from redbroker import Consumer, RedBroker, TopicPartition
 from redbroker.engine.rules.group_position import find_done_end
 from tests.support.servers import Server
 from tests.support.waiting import until
-from tests.system.earlier.releases import RELEASES
+from tests.system.earlier.releases import LAST_RELEASE
 from tests.system.faults.versions import ROOT, find_commit, git
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
@@ -37,8 +37,7 @@ app.run()
 @pytest.fixture
 def old_folder(tmp_path: Path) -> Path:
     """A folder with the package of the last release."""
-    *_, commit = RELEASES.values()
-    archive = git("archive", find_commit(commit), "redbroker").stdout
+    archive = git("archive", find_commit(LAST_RELEASE), "redbroker").stdout
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
     return tmp_path
 

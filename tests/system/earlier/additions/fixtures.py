@@ -17,14 +17,6 @@ def pytest_collectstart(collector: pytest.Collector) -> None:
         collector.add_marker("anyio")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Remove the added tests of code that this release does not have."""
-    for item in list(items):
-        marker = item.get_closest_marker("skip")
-        if marker and marker.kwargs.get("reason", "").startswith("got empty parameter set"):
-            items.remove(item)
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Iterator[None]:
     """Fail a test that is skipped, for example because kcat is missing."""

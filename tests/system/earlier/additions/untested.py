@@ -77,10 +77,6 @@ async def test_the_example_of_a_class(block: str, valkey: Server) -> None:
     names = {name: getattr(redbroker, name) for name in redbroker.__all__}
     names["CollectorRegistry"] = CollectorRegistry
     names["__name__"] = "reference"
-    head, empty_line, rest = block.partition("\n\n")
-    if head.startswith("async with") and not rest.startswith(" "):
-        # The reference of 0.8.0 lacks this indentation of the docstring, and then uses a client that is closed.
-        block = head + empty_line + textwrap.indent(rest, "    ")
     await run(block.replace("redis://localhost:6379", valkey.url), "reference", names)
 
 
@@ -209,16 +205,15 @@ SQLITE_SHOP = {
             send_mail("Order", "Thank you.", None, [Order.objects.get(pk=order_id).email])
     """,
 }
-"""The project that the guide about the outbox assumes. Since 0.10.0, the example has PostgreSQL and other jobs."""
+"""The project that the guide about the outbox assumes. The example itself has PostgreSQL and other jobs."""
 
 
 @pytest.fixture
 def django_shop(tmp_path: Path) -> Path:
     """Copy the Django example, so that a test can add blocks to its files."""
     folder = shutil.copytree(ROOT / "examples" / "django_shop", tmp_path / "django_shop")
-    if "SHOP_DB" not in (folder / "config" / "settings.py").read_text():
-        for name, source in SQLITE_SHOP.items():
-            (folder / name).write_text(textwrap.dedent(source))
+    for name, source in SQLITE_SHOP.items():
+        (folder / name).write_text(textwrap.dedent(source))
     return folder
 
 
@@ -240,7 +235,7 @@ with app.test() as t:
 
 @for_each_block(r"outbox\.add\(connection, confirm")
 def test_a_job_in_the_outbox_of_django_runs(block: str, django_shop: Path, tmp_path: Path) -> None:
-    # Since 0.9.0, another block declares the outbox.
+    # Another block declares the outbox.
     with (django_shop / "config" / "broker.py").open("a") as file:
         file.writelines(find_blocks(r"\A# config/broker\.py", ROOT / "docs" / "guides" / "outbox.md"))
     program = DJANGO_OUTBOX.format(block=block)
