@@ -1,17 +1,15 @@
 """The SDK's clients without async: `from redbroker.blocking import Producer, Consumer, Admin`."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
 
 from redbroker.admin.client import Admin as AsyncAdmin
 from redbroker.client.blocking import Consumer as Consumer
 from redbroker.client.blocking import Producer as Producer
 from redbroker.client.blocking import from_async
 from redbroker.client.blocking_client import Blocking
-
-if TYPE_CHECKING:
-    from redbroker.client.connection import Connection
-    from redbroker.client.keywords import ConnectionSettings
+from redbroker.client.connection import Connection
+from redbroker.client.keywords import ConnectionSettings
 
 __all__ = ["Admin", "Consumer", "Producer"]
 

@@ -27,6 +27,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import ClientConfig, warn_once
 from redbroker.client.connection import Connection, configure_client
+from redbroker.client.keywords import ConnectionSettings
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.interface import require_redis
 from redbroker.engine.startup import preload_reading
@@ -35,7 +36,6 @@ from redbroker.settings.kafka_configs.values import ConfigValue, check_topic_con
 
 if TYPE_CHECKING:
     from redbroker.admin.remote.through_engine import ThroughEngine
-    from redbroker.client.keywords import ConnectionSettings
     from redbroker.client.remote.engine import RemoteEngine
 
 __all__ = [

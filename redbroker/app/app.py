@@ -32,22 +32,22 @@ from redbroker.app.values.encoding import Encoding
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
 from redbroker.client.connection import Connection, configure_client, preload_storage
+from redbroker.client.keywords import AppSettings
 from redbroker.client.types import Sent
 from redbroker.settings.config import SettingsError
+from redbroker.settings.kafka_configs.values import ConfigValue
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from typing_extensions import TypeForm
 
     from redbroker.app.testing.app_test import AppTest
-    from redbroker.client.keywords import AppSettings
     from redbroker.features.jobs.app import declarations as jobs
     from redbroker.features.jobs.app.sets import job_set as sets
     from redbroker.features.outbox.inbox import Inbox
     from redbroker.features.outbox.outbox import Outbox
     from redbroker.features.schemas.schema import Schema
     from redbroker.features.streams.app import declarations as streams
-    from redbroker.settings.kafka_configs.values import ConfigValue
 else:
     jobs = LateModule("redbroker.features.jobs.app.declarations")
     sets = LateModule("redbroker.features.jobs.app.sets.job_set")
@@ -193,8 +193,8 @@ class RedBroker(StreamSources):
         key_deserializer: Callable[[bytes], K] | None = None,
         value_serializer: Callable[[V], bytes | None] | None = None,
         value_deserializer: Callable[[bytes], V] | None = None,
-        key_schema: Schema | None = None,
-        value_schema: Schema | None = None,
+        key_schema: "Schema | None" = None,
+        value_schema: "Schema | None" = None,
     ) -> TypedTopic[K, V]:
         """Declare a topic with the types of its keys and values, and return it for `send` and `subscribe`.
 
@@ -337,7 +337,7 @@ class RedBroker(StreamSources):
 
     def outbox(
         self, database: Any, *, poll: Duration | None = "auto", lock: Duration = "10s", strict: bool = False
-    ) -> Outbox:
+    ) -> "Outbox":
         """Declare the outbox, which sends events and jobs only if a transaction of your database commits.
 
         outbox = app.outbox(engine)
@@ -363,7 +363,7 @@ class RedBroker(StreamSources):
         self._declared.outbox = outbox
         return outbox
 
-    def inbox(self, database: Any, *, keep: Duration = "14d", replay: str | None = None) -> Inbox:
+    def inbox(self, database: Any, *, keep: Duration = "14d", replay: str | None = None) -> "Inbox":
         """Declare an inbox, with which handlers recognise an event or job that is delivered again.
 
         inbox = app.inbox(engine)
@@ -615,7 +615,7 @@ class RedBroker(StreamSources):
         """Return two dictionaries with counts by topic: records that the app has stored, and those it could not."""
         return self._host.instance.counts()
 
-    def metrics(self, registry: CollectorRegistry) -> None:
+    def metrics(self, registry: "CollectorRegistry") -> None:
         """Register this app's metrics with a Prometheus registry. Use one registry for each app.
 
         app.metrics(prometheus_client.REGISTRY)
@@ -624,7 +624,9 @@ class RedBroker(StreamSources):
 
         registry.register(AppMetrics(self._host))
 
-    def test(self, *others: RedBroker, start: datetime | None = None, queues: Collection[str] | None = None) -> AppTest:
+    def test(
+        self, *others: RedBroker, start: datetime | None = None, queues: Collection[str] | None = None
+    ) -> "AppTest":
         """Return a context manager that runs the app in memory, without a server, with a clock that the test moves.
 
         async with app.test() as t:

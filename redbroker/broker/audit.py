@@ -282,7 +282,8 @@ def parse_security_change(change: list[Any]) -> Line:
     author, table, field, value, noted_time = padded_change[:5]
     is_count_of_omitted_fields = isinstance(table, int)
     if is_count_of_omitted_fields:
-        _, count, noted_time = padded_change[:3]
+        count = int(table)
+        noted_time = field
         details = {"change": "other fields, which are omitted"}
     else:
         count = 1

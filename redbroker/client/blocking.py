@@ -19,22 +19,20 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Unpack, cast
+from typing import Any, Concatenate, Unpack, cast
 
 from redbroker.base.durations import Duration
 from redbroker.client.blocking_client import Blocking
+from redbroker.client.connection import Connection
 from redbroker.client.consumer.commits import Offsets
 from redbroker.client.consumer.consumer import Consumer as AsyncConsumer
 from redbroker.client.consumer.work import Work as AsyncWork
 from redbroker.client.consumer.work import WorkLoop
+from redbroker.client.keywords import ConsumerSettings, ProducerSettings
 from redbroker.client.loop_thread import ClientClosed
 from redbroker.client.producer.producer import Producer as AsyncProducer
 from redbroker.client.producer.transactions import Transaction as AsyncTransaction
 from redbroker.client.types import ConsumerRecord, Sent
-
-if TYPE_CHECKING:
-    from redbroker.client.connection import Connection
-    from redbroker.client.keywords import ConsumerSettings, ProducerSettings
 
 __all__ = ["Admin", "Consumer", "Producer"]  # noqa: F822
 

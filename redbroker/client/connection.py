@@ -22,6 +22,7 @@ from redbroker.base.short_errors import omit_traceback
 from redbroker.base.troubles import Troubles
 from redbroker.client.clock import Clock
 from redbroker.client.config import ClientConfig, build_configs, warn_once
+from redbroker.client.keywords import ConnectionSettings
 from redbroker.client.tracing import load_for_sending, load_opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
@@ -30,7 +31,6 @@ from redbroker.engine.storage_url import format_storage_name, is_kafka
 from redbroker.settings.config import DEFAULTS, NotGiven, Settings, SettingsError
 
 if TYPE_CHECKING:
-    from redbroker.client.keywords import ConnectionSettings
     from redbroker.engine.interface import ClientEngine
 
 __all__ = ["Connection", "configure_client"]

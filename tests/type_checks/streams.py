@@ -72,4 +72,9 @@ orders.to(lambda order: f"orders-{order.limit}")  # type: ignore[attr-defined]
 users.to(lambda key, user: user.limit)  # type: ignore[arg-type, misc]
 users.filter(lambda user: user.cents)  # type: ignore[attr-defined]
 users.join(users, lambda user, other: other.cents)  # type: ignore[attr-defined]
-users.group_by(lambda user: user.limit).aggregate(lambda: 0, lambda user, n: n + user.cents, lambda user, n: n)  # type: ignore[attr-defined]
+users.group_by(lambda user: user.limit).aggregate(lambda: 0, lambda user, n: n + user.cents, lambda user, n: n)  # type: ignore[attr-defined, arg-type, return-value]
+
+
+def widen(stream: Stream[str, Order], table: Table[str, User]) -> tuple[Stream[object, object], Table[object, object]]:
+    """A function for a base class takes the streams and tables of its subclasses."""
+    return stream, table

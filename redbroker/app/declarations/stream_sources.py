@@ -24,7 +24,7 @@ class StreamOptions(TypedDict, total=False):
 
     timestamp: Callable[[Any], int | datetime] | None
     partitions: int | None
-    on_failure: "streams.OnFailure | None"  # noqa: UP037 - a TypedDict evaluates it at once, which would load streams
+    on_failure: "streams.OnFailure | None"  # a TypedDict evaluates it at once, which would load streams
     dlq: str | None
 
 

@@ -16,6 +16,7 @@ from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
 from redbroker.client.config import warn_once
+from redbroker.client.keywords import SubscriptionSettings
 from redbroker.client.serializers import decode_record
 from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.client.values.any_value import ANY
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from redbroker.app.handlers import subscription as handlers
     from redbroker.app.handlers.batch_context import BatchContext
     from redbroker.app.sending.sender import Sender
-    from redbroker.client.keywords import SubscriptionSettings
     from redbroker.settings.kafka_configs.values import ConfigValue
 
     class Options(handlers.CommonOptions, SubscriptionSettings, total=False):

@@ -302,7 +302,7 @@ class AppTest:
         return [record.value for record in records]
 
     async def jobs(
-        self, function: JobFunction[..., Any, Any], *, queue: str | FunctionQueue | None = None
+        self, function: "JobFunction[..., Any, Any]", *, queue: "str | FunctionQueue | None" = None
     ) -> list[dict[str, Any]]:
         """Return the arguments of all jobs of a function, by name: first those in its queue, then the delayed ones.
 

@@ -28,16 +28,16 @@ from anyio.from_thread import start_blocking_portal
 
 from redbroker.app.calls.log_fields import CURRENT
 from redbroker.app.calls.threads import TEST_THREAD
+from redbroker.app.topics.declared import TopicOf
 from redbroker.base.background import get_running_loop_or_none
+from redbroker.base.durations import Duration
+from redbroker.client.types import ConsumerRecord, Sent
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.sending.app_loop import AppLoop
-    from redbroker.app.topics.declared import TopicOf
     from redbroker.app.wiring import FunctionQueue, JobFunction
-    from redbroker.base.durations import Duration
     from redbroker.client.clock import ManualClock
-    from redbroker.client.types import ConsumerRecord, Sent
 
 
 class AsyncTest(Protocol):
@@ -167,7 +167,7 @@ class BlockingAppTest:
         return self._run_in_app_loop(lambda: self._test.sent(topic))
 
     def jobs(
-        self, function: JobFunction[..., Any, Any], *, queue: str | FunctionQueue | None = None
+        self, function: "JobFunction[..., Any, Any]", *, queue: "str | FunctionQueue | None" = None
     ) -> list[dict[str, Any]]:
         """Return the arguments of a function's jobs in its own queue, or in `queue`, whether they have run or not."""
         return self._run_in_app_loop(lambda: self._test.jobs(function, queue=queue))

@@ -37,12 +37,12 @@ from redbroker.client.consumer.membership import Membership
 from redbroker.client.consumer.partition_state import DEFAULT, EARLIEST, LATEST, PartitionState, get_end_offset
 from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.consumer.work import WorkLoop, WorkSource
+from redbroker.client.keywords import ConsumerSettings
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.engine.interface import ClientEngine
 from redbroker.engine.rules.member_label import MemberLabel
 
 if TYPE_CHECKING:
-    from redbroker.client.keywords import ConsumerSettings
     from redbroker.client.producer.producer import Producer
 
 __all__ = ["Consumer", "RebalanceListener"]
@@ -453,7 +453,7 @@ class Consumer:
             return True
         return await self._wait_for_records(timeout_s)
 
-    def transactions(self, producer: Producer, max_records: int | None = None) -> WorkLoop:
+    def transactions(self, producer: "Producer", max_records: int | None = None) -> WorkLoop:
         """Read records, send others, and commit both together: each record has its effect exactly once.
 
             async for work in consumer.transactions(producer, max_records=500):

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Unpack, cast
+from typing import Any, NoReturn, Unpack, cast
 from uuid import uuid4
 
 from redbroker.base.client_names import find_module_name, name_kafka_client
@@ -26,6 +26,7 @@ from redbroker.base.progress import DueStep
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
+from redbroker.client.keywords import ProducerSettings
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.delivery import Delivery
@@ -37,9 +38,6 @@ from redbroker.client.tracing import OpenTelemetry, load_for_sending, make_trace
 from redbroker.client.types import EncodedHeaders, Headers, Sent
 from redbroker.engine.reports.service_reporter import Counters, ServiceReporter
 from redbroker.engine.reports.service_reports import Flow
-
-if TYPE_CHECKING:
-    from redbroker.client.keywords import ProducerSettings
 
 __all__ = ["Producer", "ProducerConfig"]
 

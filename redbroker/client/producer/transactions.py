@@ -22,6 +22,7 @@ from redbroker.base.durations import Duration, StartTime, parse_event_start
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import NO_RESPONSE
 from redbroker.client.errors import Aborted, Fenced, ProducerRecord
+from redbroker.client.producer.delivery import Delivery
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactional_queue import TransactionState
 from redbroker.client.producer.validation import check_record
@@ -29,7 +30,6 @@ from redbroker.client.types import EncodedHeaders, Headers
 from redbroker.engine.rules.producer_epoch import TRANSACTION_OVER_ERRORS
 
 if TYPE_CHECKING:
-    from redbroker.client.producer.delivery import Delivery
     from redbroker.client.producer.partition_queue import ProducerState
     from redbroker.engine.groups.offsets import Commit
 

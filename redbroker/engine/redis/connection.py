@@ -13,7 +13,7 @@ import ssl
 import struct
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import hiredis
 
@@ -359,7 +359,7 @@ async def open_connection(
         raise
     if address.port:  # a unix socket has port 0
         connection.keep_alive()
-    return connection
+    return cast(Connection, connection)
 
 
 async def _log_in(

@@ -64,12 +64,9 @@ class Database:
     @property
     def dialect(self) -> str:
         """The kind of database, as in `DIALECTS`."""
-        name: str
         if self.is_django:
-            name = import_module("django.db").connections[self.source].vendor
-        else:
-            name = self.source.dialect.name
-        return name
+            return str(import_module("django.db").connections[self.source].vendor)
+        return str(self.source.dialect.name)
 
     async def drop_pooled_connections(self) -> None:
         """Make an engine open new connections. Django closes those of a thread after each failed call anyway."""

@@ -85,13 +85,12 @@ class LibpqListener(Listener):
 
     async def _run(self, sql: str) -> int:
         """Run a statement, and return the number of its rows."""
-        row_count: int
         self._stop_watching()
         async with asyncio.timeout(STATEMENT_S):
             if self._is_async:
                 await self._connection.set_autocommit(True)
                 cursor = await self._connection.execute(sql)
-                row_count = cursor.rowcount
+                row_count = int(cursor.rowcount)
             else:
                 row_count = await self._threads.run(self._run_in_thread, sql)
         socket = self._connection.fileno()

@@ -33,7 +33,7 @@ from redbroker.security.addresses import is_loopback
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-log = logging.getLogger(__spec__.name)  # `__name__` is "__main__"
+log = logging.getLogger("redbroker.features.quorum.__main__")  # `__name__` is "__main__"
 
 OPTIONS_VARIABLE = "VOTER_OPTIONS"
 

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Protocol, overload
 
+from redbroker.app.retries import Retry
 from redbroker.base.durations import Duration
 from redbroker.features.jobs.app.checked_options import warn_of_timetable
 from redbroker.features.jobs.app.function import FunctionQueue, JobFunction
@@ -14,12 +15,11 @@ from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE
 from redbroker.features.jobs.app.signature import Signature
 from redbroker.features.jobs.app.worker import Target, declare_target
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited, check_level
+from redbroker.features.jobs.rules.records import Priority
 from redbroker.features.jobs.storage.option_rules import check_skip_if_busy
 
 if TYPE_CHECKING:
-    from redbroker.app.retries import Retry
     from redbroker.features.jobs.app.options import QueueOptions
-    from redbroker.features.jobs.rules.records import Priority
 
 
 type Awaited[R] = Coroutine[Any, Any, R]

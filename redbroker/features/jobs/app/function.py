@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, Unpack
 
+from redbroker.base.durations import Duration
 from redbroker.base.late_module import LateModule
 from redbroker.client.types import ConsumerRecord
 from redbroker.features.jobs.app.blocking_queue import AsyncQueue, BlockingQueue, RequestOptions, SendOptions
@@ -22,7 +23,6 @@ from redbroker.features.jobs.app.signature import Signature
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
-    from redbroker.base.durations import Duration
     from redbroker.features.jobs.app.sets import opening as sets
     from redbroker.features.jobs.app.sets.new_jobs import NewSetJob
 else:

@@ -38,6 +38,7 @@ from redbroker.features.jobs.app.checked_options import (
     warn_of_timetable,
 )
 from redbroker.features.jobs.app.declaration import FunctionDeclaration
+from redbroker.features.jobs.app.job import OnFailure
 from redbroker.features.jobs.app.job_results import find_result_type
 from redbroker.features.jobs.app.limits.job_keys import build_missing_key_error
 from redbroker.features.jobs.app.plain import build_unsupported_error, prepare_kafka_group
@@ -55,6 +56,8 @@ from redbroker.features.jobs.rules.records import (
     TTL_MS,
     UNIQUE_HEADER,
     UNIQUE_UNTIL_HEADER,
+    Priority,
+    UniqueUntil,
     parse_function_name,
 )
 from redbroker.features.jobs.storage.changes import STORE_TIMEOUT_S
@@ -69,11 +72,10 @@ if TYPE_CHECKING:
     from redbroker.client.types import Sent
     from redbroker.features.jobs.app.asking import caller
     from redbroker.features.jobs.app.function import JobFunction
-    from redbroker.features.jobs.app.job import Job, OnFailure
+    from redbroker.features.jobs.app.job import Job
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.sets import new_jobs
     from redbroker.features.jobs.app.worker_types import WorkerDecorator
-    from redbroker.features.jobs.rules.records import Priority, UniqueUntil
 else:
     caller = LateModule("redbroker.features.jobs.app.asking.caller")
     new_jobs = LateModule("redbroker.features.jobs.app.sets.new_jobs")

@@ -2,6 +2,7 @@
 
 import contextlib
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -181,7 +182,8 @@ def check_on_failure(on_failure: OnFailure | None) -> None:
         return
     try:
         with contextlib.suppress(ValueError):  # some built-in functions have no signature
-            inspect.signature(on_failure, follow_wrapped=False).bind("job", "arguments", "error")
+            signature = inspect.signature(on_failure, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+            signature.bind("job", "arguments", "error")
     except TypeError:
         raise TypeError(
             f"on_failure = {on_failure!r:.100} is wrong. Fix: pass a function with three parameters, such as"

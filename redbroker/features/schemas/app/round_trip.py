@@ -44,7 +44,7 @@ class RoundTripCheck:
             _refuse_loss(change)
         for change in changes:
             advice = _choose_advice(change, self._is_protobuf)
-            cause = type(change.sent), type(change.read), advice
+            cause: tuple[object, ...] = type(change.sent), type(change.read), advice
             message = "%s is sent, but consumers get it in another form: %r. %s."
             self._reminders.add(cause, logging.WARNING, message, self._label, change.description, advice)
 

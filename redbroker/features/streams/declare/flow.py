@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from redbroker.client.values.serdes import JSON, TEXT, Serde
 from redbroker.features.streams.plan.graph import Graph, find_node
@@ -17,6 +17,10 @@ from redbroker.features.streams.state.values.own_types import Types
 if TYPE_CHECKING:
     from redbroker.features.streams.run.context import TaskContext
 
+
+# Brackets cannot declare a variance. With them, a `Stream[str, Paid]` would be no `Stream[str, Event]`.
+K = TypeVar("K", covariant=True, default=Any)
+V = TypeVar("V", covariant=True, default=Any)
 
 type Result[New] = New | dict[str, Any] | list[Any] | None
 """What a function of the application returns. JSON and None say nothing about the next values, so these are Any."""
@@ -57,7 +61,7 @@ class DraftApp:
         return self.app.serdes(topic)
 
 
-class Flow[K = Any, V = Any]:
+class Flow(Generic[K, V]):
     """The base class of streams and tables: the records that come out of one node of the topology.
 
     node         the operation whose results these records are

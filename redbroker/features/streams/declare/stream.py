@@ -21,7 +21,7 @@ from redbroker.client.values.serdes import CustomSerde, Serde
 from redbroker.client.values.windowed_key import WindowedKey, WindowedSerde
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.features.streams.advice.missed_changes import MissedChanges
-from redbroker.features.streams.declare.flow import Flow, Result, add_source
+from redbroker.features.streams.declare.flow import Flow, K, Result, V, add_source
 from redbroker.features.streams.declare.global_table import GlobalRows, GlobalTable
 from redbroker.features.streams.declare.summaries import (
     RANKING_KEY,
@@ -73,7 +73,7 @@ __all__ = ["Grouped", "Stream"]
 type Other[Row] = Stream[Any, Row] | Table[Any, Row] | GlobalTable[Any, Row]
 
 
-class JoinOptions[K = Any, V = Any](TypedDict, total=False):
+class JoinOptions[Key, Value](TypedDict, total=False):
     """Further arguments of `Stream.join`, which describes them."""
 
     within: Span | None
@@ -81,11 +81,11 @@ class JoinOptions[K = Any, V = Any](TypedDict, total=False):
     after: Span | None
     grace: Span | None
     idle: Span | None
-    on: Callable[[V], object] | Callable[[K, V], object] | None
+    on: Callable[[Value], object] | Callable[[Key, Value], object] | None
     name: str | None
 
 
-class Stream[K = Any, V = Any](Flow[K, V]):
+class Stream(Flow[K, V]):
     """A sequence of records that are independent of each other. `app.stream` returns one.
 
     Each method adds an operation to the app's topology, which runs when the app starts. Functions get the value, or key
@@ -717,7 +717,7 @@ class Stream[K = Any, V = Any](Flow[K, V]):
         return Stream(self._app, node, key or self._key, value or self._value, rekeyed or self._rekeyed)
 
 
-class Grouped[K = Any, V = Any](Flow[K, V]):
+class Grouped(Flow[K, V]):
     """Records grouped by key, for aggregates, windows or `process`. `Stream.group_by` and `group_by_key` return it."""
 
     def windowed_by(

@@ -12,7 +12,7 @@ from redbroker.base.durations import Span
 from redbroker.client.values.serdes import BYTES, Serde
 from redbroker.client.values.windowed_key import WindowedKey
 from redbroker.features.streams.declare.copied_rows import ReferringRows, make_copied_table, make_copy_operator
-from redbroker.features.streams.declare.flow import App, Flow, MakeOperator, Result, add_source
+from redbroker.features.streams.declare.flow import App, Flow, K, MakeOperator, Result, V, add_source
 from redbroker.features.streams.declare.summaries import (
     Divisible,
     Summable,
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 __all__ = ["GroupedTable", "Table"]
 
 
-class Table[K = Any, V = Any](Flow[K, V]):
+class Table(Flow[K, V]):
     """The latest value of each key. `app.table`, `Stream.to_table` and aggregates return one.
 
     Each method adds an operation to the app's topology. Functions get the value, or key and value if they have two
@@ -276,7 +276,7 @@ class Table[K = Any, V = Any](Flow[K, V]):
         ranking: Table[Any, Any] = rank_keys(self, n, function=None, store=store)
         return ranking
 
-    def to_stream(self, *, name: str | None = None) -> Stream[K, V]:
+    def to_stream(self, *, name: str | None = None) -> "Stream[K, V]":
         """Return the changes of the table as a stream.
 
         Each record has the new value of its key, or None if it was deleted.
@@ -495,7 +495,7 @@ class Table[K = Any, V = Any](Flow[K, V]):
         return result
 
 
-class GroupedTable[K = Any, V = Any](Flow[K, V]):
+class GroupedTable(Flow[K, V]):
     """The rows of a table in groups, as `Table.group_by` returns them.
 
     If a row changes, its old value is subtracted from its old group, and its new value is added to its new group.
@@ -689,7 +689,7 @@ def _get_lookup_delays_ms(task: TaskContext, store: str) -> Mapping[str, int]:
     return table_store.delays_ms
 
 
-def add_stored_table[K = Any](
+def add_stored_table(
     flow: Flow[K, Any],
     operation: str,
     make: MakeOperator,
@@ -733,7 +733,7 @@ def add_stored_table[K = Any](
     return table
 
 
-def add_versioned_table[K = Any, V = Any](flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
+def add_versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
     """Add a table of a flow's records to the topology that also keeps earlier values for `kept_ms`, and return it."""
     key = flow._key
     value = flow._value
@@ -758,7 +758,7 @@ def add_versioned_table[K = Any, V = Any](flow: Flow[K, V], name: str, kept_ms: 
     return table
 
 
-def add_table[K = Any, V = Any](flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
+def add_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
     """Add a table with the latest value of each key of a flow to the topology, and return it.
 
     The keys must be in the correct partitions already. Without `store`, its state gets a generated name.

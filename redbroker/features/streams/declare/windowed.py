@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from redbroker.client.values.windowed_key import WindowedKey, make_windowed_serde
-from redbroker.features.streams.declare.flow import Flow, Result
+from redbroker.features.streams.declare.flow import Flow, K, Result, V
 from redbroker.features.streams.declare.summaries import (
     RANKING_KEY,
     Divisible,
@@ -42,7 +42,11 @@ if TYPE_CHECKING:
     from redbroker.features.streams.state.stores.view import View
 
 
-class Windowed[To: Flow[Any, Any], K = Any, V = Any](Flow[K, V]):
+To = TypeVar("To", bound=Flow[Any, Any])
+"""The results are a table, or a stream."""
+
+
+class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
     """Records grouped by key and window, as `windowed_by` returns them. The keys of its results are `WindowedKey`s.
 
     Aggregates such as `count` and `sum` return a table that changes with each record; after `final`, a stream.
@@ -64,7 +68,7 @@ class Windowed[To: Flow[Any, Any], K = Any, V = Any](Flow[K, V]):
         self._is_final = is_final
         self._idle_ms = idle_ms
 
-    def final(self) -> Windowed[Stream[Any, Any], K, V]:
+    def final(self) -> "Windowed[Stream[Any, Any], K, V]":
         """Ask for only one result per key and window, when the window closes.
 
         The aggregate that follows, such as `count`, then returns a stream instead of a table.

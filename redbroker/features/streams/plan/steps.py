@@ -81,6 +81,6 @@ def adopt_state(
     own_sources = [source for source in plan.sources.values() if not source.internal]
     tables = sorted(source.topic for source in own_sources if source.is_table and not source.is_read_twice)
     # Tables are read from their beginning, so drop the start offsets that a reset has stored for them.
-    starts = description.starts | {topic: [] for topic in tables if topic in description.starts}
+    starts: dict[str, list[int]] = description.starts | {topic: [] for topic in tables if topic in description.starts}
     stored = description.model_copy(update={"is_sorted": True, "tables": tables, "starts": starts})
     return replace(plan, names=names, stored=stored)

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import pytest
@@ -16,6 +16,9 @@ from redbroker.features.jobs.app import failure_callbacks
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from decimal import Decimal
 
 SERVICE = """
 import asyncio, os, sys
@@ -200,3 +203,12 @@ def test_a_function_that_cannot_be_called_is_rejected_when_it_is_declared(wrong:
         RedBroker().queue("work", on_failure=wrong)
     with pytest.raises(TypeError, match="Fix: "):
         RedBroker().queue("work").function(name="work", on_failure=wrong)(lambda: None)
+
+
+def test_a_function_may_name_a_type_that_only_type_checkers_import() -> None:
+    def report(job: Job, arguments: dict[str, Decimal], error: Exception) -> None: ...
+    def lacks_a_parameter(job: Job, arguments: dict[str, Decimal]) -> None: ...
+
+    RedBroker().queue("work", on_failure=report)
+    with pytest.raises(TypeError, match="Fix: pass a function with three parameters"):
+        RedBroker().queue("work", on_failure=lacks_a_parameter)

@@ -149,7 +149,7 @@ def _build_substitute(failure: Failure) -> BaseException:
     """
     original_class = failure.classes[0]
     local_classes = [_find_class(name) for name in failure.classes]
-    bases = tuple(base for base in local_classes if base is not None)
+    bases: tuple[Any, ...] = tuple(base for base in local_classes if base is not None)
     arguments: tuple[Any, ...] = ()
     if failure.members:
         arguments = (failure.text, [rebuild(member) for member in failure.members])
