@@ -172,9 +172,14 @@ def a_master(replicas: int = 1, *options: str, binary: str | None = None) -> Ite
 
 
 def in_step(master: Server, replicas: int = 1) -> None:
-    """Return when this number of replicas acknowledges a new write."""
+    """Return when this number of replicas receives new writes at once.
+
+    The first write may be part of the snapshot with which a replica starts. After that, the master can hold back all
+    writes until the replica's next acknowledgement, which takes up to a second. So this needs a second write.
+    """
     write = ("SET", "test:{meta}:step", "1")  # no key of another program
-    wait_until(lambda: master.commands(write, ("WAIT", replicas, 500))[-1] == replicas, what="in step")
+    for _ in range(2):
+        wait_until(lambda: master.commands(write, ("WAIT", replicas, 500))[-1] == replicas, what="in step")
 
 
 @contextlib.contextmanager
