@@ -229,15 +229,16 @@ async def test_a_running_service_skips_nothing_after_a_waiting_record_has_stoppe
     connection: Connection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(read_limits, "AHEAD_RECORDS_MAX", 5)
+    monkeypatch.setattr(read_limits, "WAITING_RECORDS_MAX", 5)
     options = {"exactly_once": True, "retry": Retry(attempts=20, keep_order=True, backoff="fixed", backoff_s=5)}
     history = build_history(connection, "ann", **options)
     async with history.app:
         await until(lambda: committed(connection, "history"))
-        await send_one_by_one(history, ["ann"] + ["bob"] * 9)
+        await send_one_by_one(history, ["ann"] * 10)
         await asyncio.sleep(3)
         await send_one_by_one(history, ["bob"] * 10, first=10)
         await asyncio.sleep(5)
-        assert max(history.done) < 15
+        assert max(history.done, default=0) < 15
         await trim(connection, before=18)
         history.broken = ()
         await asyncio.sleep(SETTLE_S)

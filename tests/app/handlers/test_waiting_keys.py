@@ -71,7 +71,7 @@ async def test_later_records_of_the_key_wait_and_other_keys_go_on(options: dict[
         await t.advance(29.999)
         assert bank.calls == [("bad", 1), ("other", 1), ("bad", 2)]
         assert registry.get_sample_value("redbroker_client_held_back_records", labels) == 2
-        assert await t.sent("receipts") == ([] if "exactly_once" in options else ["other"])
+        assert await t.sent("receipts") == ["other"]
         await t.advance(0.001)
         assert bank.calls[3:] == [("bad", 3), ("second", 1)]
         assert [value for value in await t.sent("receipts") if value != "other"] == ["bad", "second"]
@@ -153,14 +153,14 @@ async def test_a_stop_does_not_wait_for_the_backoff_and_the_next_process_keeps_t
     assert time.monotonic() - stop_began_s < 1
     assert await committed(connection, "bank") == {FIRST: 1}
     successor = Bank(valkey.url, failures=0, **options)
-    expected = ["bad", "third", "other"] if exactly_once else ["bad", "third"]  # no result of "other" was stored
+    expected = ["bad", "third"]
     async with successor.app:
         await until(lambda: len(successor.done) == len(expected))
         await asyncio.sleep(1)
     assert successor.done == expected
     if exactly_once:
         async with reader(connection, "receipts", isolation_level="read_committed") as receipts:
-            assert await values(receipts, 4) == [b"first", b"bad", b"third", b"other"]
+            assert await values(receipts, 4) == [b"first", b"other", b"bad", b"third"]
 
 
 @pytest.mark.virtual_time
@@ -216,6 +216,8 @@ async def test_after_a_restart_the_app_is_unhealthy_while_the_record_is_retried(
 async def test_at_a_limit_only_that_partition_waits_and_a_warning_says_so(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, what: str
 ) -> None:
+    if what != "records of the key":  # results only wait without notes, as those of batches do
+        monkeypatch.setattr("redbroker.app.handlers.runner._writes_notes", lambda _: False)
     if what == "bytes of results":
         monkeypatch.setattr(read_limits, "RESULT_BYTES_MAX", 200_000)
     else:

@@ -42,7 +42,7 @@ FAULTS = {
     "no call counts as slow": (7, Planted("wrong-due", NOTES, "\nSLOW_S = 1.0", "\nSLOW_S = 1e9")),
     "a note must fit into the metadata": (
         37,
-        Planted("held-up", NOTES, "if not self._may_write_journal():", "if True:"),
+        Planted("held-up", NOTES, "if not self._journals.is_supported:", "if True:"),
     ),
     "a journal forgets what has finished": (3, Planted("repeated", JOURNAL, "finished += change.finished", "pass")),
     "a journal forgets what is open": (
