@@ -1,7 +1,6 @@
 """Imports RedBroker once, and runs a program in a fork for each request of tests/support/warm_python.py."""
 
 import contextlib
-import ctypes
 import gc
 import importlib
 import json
@@ -14,7 +13,7 @@ import time
 import types
 from typing import Any
 
-PACKAGES = ("app", "broker", "client", "engine", "jobs", "streams")
+PACKAGES = ("app", "broker", "client", "engine", "features.jobs", "features.streams")
 NOT_THESE = ("redbroker.engine.memory", "redbroker.app.testing")
 MODULES = (
     *(
@@ -64,7 +63,7 @@ def enter(request: dict[str, Any], reply: int, net: int, mnt: int, *streams: int
     """Do what `subprocess.Popen` does in its child. Tests of faults have namespaces of their own."""
     for name, namespace in (("net", net), ("mnt", mnt)):
         if not os.path.samestat(os.stat(namespace), os.stat(f"/proc/self/ns/{name}")):
-            assert ctypes.CDLL(None).setns(namespace, 0) == 0
+            os.setns(namespace)
         os.close(namespace)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
