@@ -158,7 +158,7 @@ def test_the_storage_knows_which_rows_of_an_outbox_are_its_own(archive: Path, se
         load(folder, server)
     marks = set(anyio.run(outbox_marks.read, server.url))
     marks.remove(make_storage_id(Settings(storage_url=server.url)))
-    ids_without_key = {NO_STORAGE_ID} if "mailing" in facts["apps"] else set()  # only a relay of 0.8 has sent events
+    ids_without_key = {NO_STORAGE_ID} if "mailing" in facts["apps"] else set()  # its events have no id of a storage
     assert marks == set(facts.get("outbox_marks", ids_without_key))
 
 

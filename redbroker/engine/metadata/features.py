@@ -15,19 +15,10 @@ FEATURES: Levels = (("group.version", 1), ("share.version", 2), ("streams.versio
 
 `share.version` 2 includes dead letters (KIP-1191). `transaction.version` 2 is the second protocol (KIP-890).
 """
-FOLLOWS_RULES = "redbroker.rules"
-"""Not a feature of Kafka: the worker uses the rules of the cluster."""
-STORES_AUDIT = "redbroker.audit"
-"""Not a feature of Kafka: the worker stores its audit log for the console."""
-MOVES_EVENTS = "redbroker.events"
-"""Not a feature of Kafka: the worker appends delayed events when they are due."""
-PUBLISHED_LEVELS: Levels = tuple(
-    sorted((*FEATURES, (FOLLOWS_RULES, 1), (STORES_AUDIT, 1), (MOVES_EVENTS, 1), (FEATURE, LEVEL)))
-)
-"""The levels that each worker publishes. `FEATURE` is the level of the stored data that it can open (level.py).
-
-Every worker has the three abilities. It must still publish them, because processes of 0.12.0 look for them.
-"""
+ABILITIES: Levels = (("redbroker.audit", 1), ("redbroker.events", 1), ("redbroker.rules", 1))
+"""Not features of Kafka, and every worker has them. Processes of 0.12.0 take a worker without them for too old."""
+PUBLISHED_LEVELS: Levels = tuple(sorted((*FEATURES, *ABILITIES, (FEATURE, LEVEL))))
+"""The levels that each worker publishes. `FEATURE` is the level of the stored data that it can open (level.py)."""
 TIER = "redbroker.tier"
 """Not a feature of Kafka: the worker can use the bucket of tiered topics. The level is a checksum of its URL."""
 

@@ -19,7 +19,7 @@ class Worker(NamedTuple):
     """A worker and the address that clients connect to.
 
     `listeners` has the name, host and port of each listener, and `settings` a hash of each setting that must be the
-    same in all workers. Both are empty for a worker of an older version. `features`: see features.py.
+    same in all workers. Without listeners, all clients use `host` and `port`. `features`: see features.py.
     """
 
     node_id: int

@@ -396,11 +396,11 @@ async def test_a_typo_is_refused_with_the_right_name(valkey: Server, start: str)
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("state", ["running", "running in 0.9", "stopped"])
+@pytest.mark.parametrize("state", ["running", "running without stored handlers", "stopped"])
 async def test_the_group_of_another_service_is_refused(
     valkey: Server, state: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if state == "running in 0.9":
+    if state == "running without stored handlers":
         monkeypatch.setattr(consumer_group, "remember_handler", lambda group, _: group)
     mails = Service(valkey.url, service_name="mails")
     books = Service(valkey.url, service_name="books")
