@@ -13,6 +13,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -31,7 +32,7 @@ from redbroker.features.jobs.rules.option_levels import read_time_limits
 from redbroker.features.jobs.rules.records import read_result_keep_ms
 from redbroker.features.jobs.storage.results import Results
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
-from tests.interface.sdk import calls
+from tests.interface.sdk import calls, read_annotations, read_signature
 from tests.interface.settings import CLIENTS
 from tests.support.apps import host_of
 from tests.support.repetitions import in_long
@@ -57,9 +58,9 @@ def arguments() -> dict[str, str]:
     """The annotation of each public argument that is a duration by its name or its type."""
     found = {}
     for call, function in calls():
-        kinds = {name: str(each.annotation) for name, each in inspect.signature(function).parameters.items()}
+        kinds = {name: str(each.annotation) for name, each in read_signature(function).parameters.items()}
         if "SendOptions" in kinds.get("options", ""):
-            kinds |= {name: kind.__forward_arg__ for name, kind in SendOptions.__annotations__.items()}
+            kinds |= read_annotations(SendOptions)
         for name, kind in kinds.items():
             if (TIMED.search(kind) or UNIT.search(name)) and name not in NO_DURATIONS:
                 found[f"{call}({name})"] = kind
@@ -269,17 +270,16 @@ def client_wait(call: str, name: str, duration: Any) -> float:
     *is_blocking, kind, method = call.split(".")
     module = {"getmany": "consumer.consumer", "getchunk": "consumer.consumer", "commit": "consumer.commits"}
     is_poll = method.startswith("get")
-    spy = mock.patch(
-        f"redbroker.client.{module.get(method, 'producer.producer')}.timeout",
-        side_effect=lambda seconds: asyncio.timeout(0 if is_poll else seconds),
-    )
+    started = mock.Mock(side_effect=lambda seconds: asyncio.timeout(0 if is_poll else seconds))
+    watched_asyncio = SimpleNamespace(**vars(asyncio) | {"timeout": started})
+    spy = mock.patch(f"redbroker.client.{module.get(method, 'producer.producer')}.asyncio", watched_asyncio)
     client = getattr(blocking if is_blocking else redbroker, kind)(**({"group_id": "g"} if kind == "Consumer" else {}))
 
     async def run() -> float:
         async with client:
             if is_poll:
                 client.subscribe(["t"])
-            with spy as started:
+            with spy:
                 await getattr(client, method)(**{name: duration})
             return started.call_args_list[0].args[0]
 
@@ -288,7 +288,7 @@ def client_wait(call: str, name: str, duration: Any) -> float:
     with client:
         if is_poll:
             client.subscribe(["t"])
-        with spy as started:
+        with spy:
             getattr(client, method)(**{name: duration})
         return started.call_args_list[0].args[0]
 
@@ -565,7 +565,7 @@ def test_the_annotations_accept_texts_and_timedeltas() -> None:
     """For `Retry`, see tests/type_checks/durations.py."""
     kinds = {place: kind for place, kind in arguments().items() if not place.startswith("Retry(")}
     for settings in (keywords.AppSettings, keywords.ConsumerSettings, keywords.ProducerSettings):
-        kinds |= {name: str(kind) for name, kind in settings.__annotations__.items() if UNIT.search(name)}
+        kinds |= {name: kind for name, kind in read_annotations(settings).items() if UNIT.search(name)}
     assert {place for place, kind in kinds.items() if not re.search("Duration|Span", kind)} <= NO_DURATIONS
 
 

@@ -242,7 +242,7 @@ class TypedTopic[K = bytes, V = bytes]:
         return decode_record(record, self._key_serde, self._value_serde)
 
     def group(
-        self, name: str, *, to: str | TypedTopic[Any, Any] | None = None, **options: Unpack[Options]
+        self, name: str, *, to: str | TypedTopic[Any, Any] | None = None, **options: "Unpack[Options]"
     ) -> handlers.EventGroup:
         """Declare a consumer group with a handler for each type of event in this topic. Add handlers with its `on`.
 
@@ -277,11 +277,11 @@ class TypedTopic[K = bytes, V = bytes]:
 
     @overload
     def subscribe(
-        self, *, group: str, to: str | None = None, batch: None = None, **options: Unpack[Options]
+        self, *, group: str, to: str | None = None, batch: None = None, **options: "Unpack[Options]"
     ) -> Decorator[V, Context]: ...
     @overload
     def subscribe[R](
-        self, *, group: str, to: TypedTopic[Any, R], batch: None = None, **options: Unpack[Options]
+        self, *, group: str, to: TypedTopic[Any, R], batch: None = None, **options: "Unpack[Options]"
     ) -> DecoratorWithResult[V, Context, R]: ...
     @overload
     def subscribe(

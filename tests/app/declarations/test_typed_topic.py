@@ -10,6 +10,7 @@ import pytest
 from redbroker import Context, RedBroker, Retry
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.handlers.subscription import SubscribeOptions
+from tests.interface.sdk import read_annotations, read_signature
 from tests.support.apps import host_of
 
 pytestmark = pytest.mark.slow
@@ -17,14 +18,14 @@ pytestmark = pytest.mark.slow
 
 KEYWORDS = {
     name: parameter
-    for name, parameter in inspect.signature(TypedTopic.subscribe).parameters.items()
+    for name, parameter in read_signature(TypedTopic.subscribe).parameters.items()
     if parameter.kind is parameter.KEYWORD_ONLY
 }
 NAMED_BY_THE_OVERLOADS = ("group", "batch", "batch_wait")
 
 
 def test_the_signature_has_the_declared_options_with_their_types() -> None:
-    declared = {name: annotation.__forward_arg__ for name, annotation in SubscribeOptions.__annotations__.items()}
+    declared = read_annotations(SubscribeOptions)
     in_signature = {name: KEYWORDS[name].annotation for name in KEYWORDS if name not in NAMED_BY_THE_OVERLOADS}
     in_signature = {name: annotation.removeprefix("handlers.") for name, annotation in in_signature.items()}
     assert in_signature == declared | {"to": "str | TypedTopic[Any, Any] | None"}  # `subscribe` passes on its name
