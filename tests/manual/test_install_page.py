@@ -73,9 +73,9 @@ def test_the_versions_in_sentences_are_those_that_are_declared_and_tested() -> N
     assert f"checked with Redis {servers['redis']}, Valkey {servers['valkey']}," in text
 
 
-def test_the_table_of_releases_begins_with_the_tested_commit() -> None:
-    _, commit, _ = read_table("Releases")[0]
-    assert commit.strip("`") == LAST_RELEASE
+def test_the_last_release_of_the_changelog_is_the_tested_one() -> None:
+    commits = re.findall(r"^Commit `(\w+)`", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert commits[0] == LAST_RELEASE
 
 
 def test_the_version_command_ends_as_shown() -> None:
