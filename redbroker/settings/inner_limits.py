@@ -1,6 +1,6 @@
 """Limits and intervals that suit all installations. The manual promises no values for most of them.
 
-They stay settings: earlier versions offered them, and users raise a limit when an error names it.
+They are settings, because users raise a limit when an error names it.
 """
 
 from redbroker.settings.fields import field

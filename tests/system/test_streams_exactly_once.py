@@ -15,6 +15,7 @@ from redbroker.client.clock import Clock
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
 from redbroker.features.streams.app.topics import prepare
+from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.run.tasks.task import Task
 from redbroker.settings.config import Settings
 from tests.support.apps import instance_of
@@ -95,7 +96,7 @@ async def test_an_earlier_owner_can_store_nothing(valkey: Server, value: bytes) 
     app.stream("in", partitions=1).map(lambda number: number + 1).to("out")
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
         await prepare(engine, "test", app.topology)
-        [subtopology] = app.topology.subtopologies()
+        [subtopology] = find_plan(app.topology).subtopologies
         earlier, later = (Task(engine, "test", subtopology, 0, Clock()) for _ in range(2))
         await earlier.open("earlier", lambda topic: True)
         await later.open("later", lambda topic: True)

@@ -12,7 +12,8 @@ from django.tasks import exceptions, signals
 from django.test import SimpleTestCase
 from django.utils import timezone
 
-from redbroker import JobError, Retry, SoftTimeout
+from redbroker import JobError, KafkaError, Retry, SoftTimeout
+from redbroker.django_tasks.results import _build_error
 from tests.support.servers import wait_until
 
 from .tasks import call_bank, double, echo, fail, hang, second_time, seen
@@ -22,6 +23,10 @@ faulthandler.dump_traceback_later(90, exit=True)  # a run that hangs says where,
 
 
 class InMemory(SimpleTestCase):
+    def test_a_stored_error_with_a_module_that_is_gone_has_its_class(self):
+        assert _build_error("redbroker.errors.KafkaError", traceback="").exception_class is KafkaError
+        assert _build_error("shop.KafkaError", traceback="").exception_class_path == "shop.KafkaError"
+
     def setUp(self):
         seen.clear()
         self.t = self.enterContext(backend.app.test(start=timezone.now()))

@@ -3,8 +3,7 @@
 from collections.abc import Iterable
 from typing import get_args
 
-from redbroker.admin.reports.service_rows import Health as Health
-from redbroker.admin.reports.service_rows import LinkRow, OutboxRow
+from redbroker.admin.reports.service_rows import Health, LinkRow, OutboxRow
 
 STOPPED_S = 60.0
 """A group without members has stopped if its oldest unread record has waited for so long. A restart takes less."""

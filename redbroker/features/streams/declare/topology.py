@@ -3,12 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from redbroker.features.streams.plan.cutting import list_uncertain_topics
 from redbroker.features.streams.plan.describing import describe_plan
 from redbroker.features.streams.plan.graph import Graph
-from redbroker.features.streams.plan.nodes import Subtopology
 from redbroker.features.streams.plan.plan import Plan
-from redbroker.features.streams.plan.steps import make_plan, move_topics
+from redbroker.features.streams.plan.steps import make_plan
 from redbroker.features.streams.state.description import Application
 
 
@@ -37,25 +35,6 @@ class Topology(Graph):
     def stored(self) -> Application:
         """The description that Redis has since the app started."""
         return Application() if self._started_plan is None else self._started_plan.stored
-
-    # RedBroker itself uses the plan. These are kept for the programs that call them.
-
-    @property
-    def names(self) -> Mapping[str, str]:
-        """The names of subtopologies in Redis, by their first topics."""
-        return find_plan(self).names
-
-    def subtopologies(self) -> list[Subtopology]:
-        """Return the groups of connected nodes, sorted by name."""
-        return list(find_plan(self).subtopologies)
-
-    def uncertain(self) -> list[str]:
-        """Return the internal topics whose records may be processed in another order in a replay, if that matters."""
-        return list_uncertain_topics(find_plan(self))
-
-    def move_topics(self, topics: Mapping[str, str]) -> None:
-        """Let `describe` show other internal topics, until the app starts. `topics` has them by their short names."""
-        keep_plan(self, move_topics(find_plan(self), topics))
 
 
 def keep_plan(topology: Topology, plan: Plan) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from redbroker import KafkaError, RedBroker, tumbling
+from redbroker.features.streams.declare.topology import find_plan
 from tests.support.streams import send_together
 
 
@@ -26,10 +27,10 @@ async def test_only_sources_that_meet_themselves_are_processed_one_by_one(app: R
     right = app.stream("right")
     left.merge(right).to("out")
     left.filter(lambda n: n < 2).to("low")
-    [subtopology] = app.topology.subtopologies()
+    [subtopology] = find_plan(app.topology).subtopologies
     assert [subtopology.is_one_by_one(source) for source in subtopology.sources] == [False, False]
     left.merge(right.merge(left)).to("other")
-    [subtopology] = app.topology.subtopologies()
+    [subtopology] = find_plan(app.topology).subtopologies
     assert [subtopology.is_one_by_one(source) for source in subtopology.sources] == [True, False]
 
 

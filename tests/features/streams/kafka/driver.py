@@ -19,6 +19,7 @@ from redbroker.client.values.serdes import JSON, TEXT
 from redbroker.engine import Engine
 from redbroker.features.streams.app.topics import prepare
 from redbroker.features.streams.declare.stream import Flow
+from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.run.failures import Failures
 from redbroker.features.streams.run.operator import Operator
 from redbroker.features.streams.run.tasks.committer import Committer
@@ -66,7 +67,7 @@ class Driver:
                 await self._engine.topics.ensure(topic, 1)
             await prepare(self._engine, name, topology)
             self._prepared = name
-        for subtopology in topology.subtopologies():
+        for subtopology in find_plan(topology).subtopologies:
             task = Task(self._engine, name, subtopology, 0, Clock(), self.failures())
             await task.open("test", lambda topic: True)
             task.time.limit_ms = math.inf  # the driver runs all tasks one after another

@@ -13,9 +13,11 @@ from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.base.errors import KafkaError
 from redbroker.features.streams.declare.stream import Grouped, Stream
 from redbroker.features.streams.declare.table import GroupedTable, Table
+from redbroker.features.streams.declare.topology import find_plan, keep_plan
 from redbroker.features.streams.declare.windowed import Windowed
 from redbroker.features.streams.plan.changes import RULES
 from redbroker.features.streams.plan.continuation import adopt, adopt_topics
+from redbroker.features.streams.plan.steps import move_topics
 from redbroker.features.streams.state.description import Application, read_application
 
 Build = Callable[[RedBroker], object]
@@ -61,7 +63,7 @@ class Deployed:
             self.warnings = list[str]()
             build(app)
             self.topics, self.changed = adopt_topics(self.stored, app.topology.describe("shop"))
-            app.topology.move_topics(self.topics)
+            keep_plan(app.topology, move_topics(find_plan(app.topology), self.topics))
             _, now = adopt(
                 self.stored, app.topology.describe("shop"), lambda finding: self.warnings.append(str(finding))
             )

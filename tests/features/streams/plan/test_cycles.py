@@ -13,6 +13,8 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
 from redbroker.base.errors import KafkaError
 from redbroker.features.streams.admin.reset import delete_application, reset_application
+from redbroker.features.streams.declare.topology import find_plan
+from redbroker.features.streams.plan.cutting import list_uncertain_topics
 from redbroker.features.streams.run.operators import foreign_key
 from redbroker.features.streams.run.operators.copy_sink import CopySink
 from redbroker.features.streams.state.records import Records
@@ -212,7 +214,7 @@ def test_tables_alone_get_no_copies_and_declared_names_stay() -> None:
     names = {operation.name for operation in app.topology.describe().operations()}
     copy_names = {f"foreign-join-1-copy{suffix}" for suffix in ("-number", "-sink", "-source", "")}
     assert names - declared_names == {"clicks-source", "attach", "table-1", *copy_names}
-    assert app.topology.uncertain() == []
+    assert list_uncertain_topics(find_plan(app.topology)) == []
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -10,6 +10,7 @@ import pytest
 from redbroker import RedBroker, tumbling
 from redbroker.features.streams.declare.stream import Stream
 from redbroker.features.streams.declare.table import Table
+from redbroker.features.streams.declare.topology import find_plan
 from tests.features.streams.results.verdict import collect_warnings
 
 pytestmark = pytest.mark.slow
@@ -224,7 +225,7 @@ def test_expiries_do_not_slow_down_stores_that_need_no_order() -> None:
     count_values(table).to("counts")
     describe_changes(table).group_by_key().count().to("changes")
     describe_changes(table).select_key(lambda value: "a").repartition().to("out")
-    for subtopology in app.topology.subtopologies():
+    for subtopology in find_plan(app.topology).subtopologies:
         assert not any(node.is_timed for node in subtopology.nodes)
 
 

@@ -4,6 +4,7 @@ import random
 import re
 
 from redbroker import RedBroker
+from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.plan.deadlines import find_deadlines
 from redbroker.features.streams.plan.timing import Timing
 from tests.features.streams.results.program import Program
@@ -50,7 +51,7 @@ def find_excused_steps(program: Program) -> set[str]:
 
 def is_changed_by_strict_order(program: Program) -> bool:
     """Return whether `strict_order` makes a quiet partition of this program follow the others earlier."""
-    timing = Timing(create_app(program).topology.subtopologies())
+    timing = Timing(find_plan(create_app(program).topology).subtopologies)
     strict_deadlines = find_deadlines(timing, strict_order=True)
     for topic, default in find_deadlines(timing).items():
         strict = strict_deadlines[topic]

@@ -17,6 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker import RedBroker
+from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.plan.deadlines import find_deadlines
 from redbroker.features.streams.plan.nodes import Subtopology
 from redbroker.features.streams.plan.timing import Timing
@@ -77,7 +78,7 @@ class World:
         app = RedBroker(application_id="app")
         results = app.stream("sales").process(lambda value, ctx: None)
         results.repartition(name="all").process(lambda value, ctx: None)
-        subtopologies = app.topology.subtopologies()
+        subtopologies = find_plan(app.topology).subtopologies
         self.reading, self.sending = subtopologies
         self.timing = Timing(subtopologies)
         self.dice = dice
@@ -155,7 +156,7 @@ def test_a_result_is_held_until_the_task_in_between_has_passed_it_on() -> None:
     app = RedBroker(application_id="app")
     results = app.stream("sales").process(lambda value, ctx: None)
     results.repartition(name="first").repartition(name="all").process(lambda value, ctx: None)
-    subtopologies = app.topology.subtopologies()
+    subtopologies = find_plan(app.topology).subtopologies
     last, between, first = subtopologies
     timing = Timing(subtopologies)
     idle = Sender(0, now_ms=50).take_snapshot()._replace(delayed={})

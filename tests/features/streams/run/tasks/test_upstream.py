@@ -14,6 +14,7 @@ from redbroker import Producer, RedBroker, WindowedKey, tumbling
 from redbroker.client.clock import Clock
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
+from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.run.operators import time_windows
 from redbroker.features.streams.run.outputs.ahead import AHEAD_RECORDS
 from redbroker.features.streams.run.tasks.senders import STUCK_S, CatchUpTracker
@@ -94,7 +95,7 @@ async def test_a_task_is_behind_until_its_results_are_sent() -> None:
         call = engine.storage.call
         keys = TaskKeys("rb", "app", "orders", 0)
         topic = await engine.topics.ensure("orders", 1)
-        subtopologies = app.topology.subtopologies()
+        subtopologies = find_plan(app.topology).subtopologies
         await engine.topics.ensure("app-by-order", 1)
         upstream = Upstream(engine, "app", subtopologies, lambda: 0)
         reader = Task(engine, "app", subtopologies[0], 0, Clock())
@@ -231,7 +232,7 @@ async def test_a_task_gets_far_ahead_while_others_are_read(monkeypatch: pytest.M
             return await bounds(*wanted, **options)
 
         monkeypatch.setattr(t.engine.log, "bounds", sends)
-        await Upstream(t.engine, "app", app.topology.subtopologies(), lambda: 0).refresh([sender, reader])
+        await Upstream(t.engine, "app", find_plan(app.topology).subtopologies, lambda: 0).refresh([sender, reader])
         assert sender.ahead.is_large
 
 
