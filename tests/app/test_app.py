@@ -301,7 +301,7 @@ async def test_an_app_only_sends_even_if_it_is_started_twice(valkey: Server) -> 
 
 async def test_an_app_shows_only_the_names_that_are_promised() -> None:
     listed = (ROOT / "tests/interface/sdk.txt").read_text()
-    promised = set(re.findall(r"^RedBroker\.([a-z]\w*)\b(?!: undocumented)", listed, re.M))
+    promised = set(re.findall(r"^RedBroker\.([a-z]\w*)", listed, re.M))
     app = RedBroker()
     app.topic("orders").subscribe(group="billing")(print)
     assert {name for name in dir(app) if name[0] != "_"} == promised

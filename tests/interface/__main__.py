@@ -1,18 +1,14 @@
-"""Write the lists of all that programs, scripts and dashboards use, after an addition: `python -m tests.interface`.
-
-If something is gone or has changed, it writes nothing, unless `--break` says that this is deliberate.
-"""
+"""Write the lists of what the manual shows: `python -m tests.interface`. It prints what is gone or has changed."""
 
 import contextlib
 import io
-import sys
 
 from tests.interface.lists import LISTS, broken, write
 
 with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):  # logs
-    found = {name: list(lines()) for name, lines in LISTS.items()}
-problems = [problem for name, lines in found.items() for problem in broken(name, lines)]
-if problems and "--break" not in sys.argv:
-    sys.exit("\n".join(problems))
-for name, lines in found.items():
+    lines_by_list = {name: list(generate()) for name, generate in LISTS.items()}
+problems = [problem for name, lines in lines_by_list.items() for problem in broken(name, lines)]
+for name, lines in lines_by_list.items():
     write(name, lines)
+if problems:
+    print(*problems, "Add what users must do about these to CHANGELOG.md.", sep="\n")

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.interface.breaks import breaks
 from tests.interface.commands import commands
 from tests.interface.deployment import deployment
-from tests.interface.needs import needs
+from tests.interface.manual import is_shown
 from tests.interface.outputs import outputs
 from tests.interface.sdk import sdk
 from tests.interface.settings import client_settings, kafka, settings
@@ -18,7 +18,6 @@ LISTS: dict[str, Callable[[], Iterable[str]]] = {
     "commands": commands,
     "deployment": deployment,
     "kafka": kafka,
-    "needs": needs,
     "outputs": outputs,
     "sdk": sdk,
     "settings": settings,
@@ -36,14 +35,11 @@ def broken(name: str, found: Iterable[str]) -> list[str]:
     path = path_of(name)
     if not path.exists():
         return []
-    lines = path.read_text().splitlines()
-    if name == "needs":
-        return [f"{line} is new: installations of earlier versions do not have it" for line in {*found} - {*lines}]
-    return list(breaks(lines, found))
+    return list(breaks(path.read_text().splitlines(), found))
 
 
 def write(name: str, found: Iterable[str]) -> None:
-    """Replace a list. JSON arrays have no line of their own if their elements have one."""
-    lines = sorted(set(found))
+    """Write the lines that the manual shows. JSON arrays have no line of their own if their elements have one."""
+    lines = sorted({line for line in found if is_shown(name, line)})
     kept = [line for line, after in pairwise([*lines, ""]) if not (line.endswith("[]") and after.startswith(line))]
     path_of(name).write_text("\n".join(kept) + "\n")

@@ -1,4 +1,4 @@
-"""What RedBroker returns to scripts and dashboards: JSON, HTTP, metrics, logs and traces of a running cluster."""
+"""What RedBroker returns to scripts and dashboards: JSON, HTTP, metrics and logs of a running cluster."""
 
 import contextlib
 import io
@@ -13,7 +13,6 @@ from unittest.mock import AsyncMock
 import httpx
 import orjson
 import pytest
-from opentelemetry.sdk.trace import TracerProvider
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -21,9 +20,6 @@ from redbroker.base.logs import StderrHandler
 from redbroker.broker import server
 from redbroker.broker.server import Server
 from redbroker.cli.serve import collect_addresses, print_ready
-from redbroker.client.tracing import processing, record_error
-from redbroker.client.types import ConsumerRecord
-from redbroker.console.app import PAGE_MODULES
 from tests.interface.commands import commands
 from tests.interface.stage import Stage, a_stage
 from tests.support.apps import host_of
@@ -108,9 +104,7 @@ def outputs() -> Iterator[str]:
         kinds.setdefault(name, set()).update(filter(None, [kind]))
     yield from (f"{name}: {' or '.join(sorted(found))}" if found else name for name, found in kinds.items())
     yield from _close_reasons()
-    yield from _console()
     yield from _log()
-    yield from _spans()
 
 
 def _recorded() -> Iterator[tuple[str, str]]:
@@ -202,27 +196,11 @@ def _close_reasons() -> Iterator[str]:
             yield f"redbroker_connections_closed_total reason = {reason}"
 
 
-def _console() -> Iterator[str]:
-    """The pages and forms of the console."""
-    routes = [route for part in PAGE_MODULES for route in part.routes]
-    return (f"{method} {route.path}" for route in routes for method in (route.methods or set()) - {"HEAD"})
-
-
 def _log() -> Iterator[str]:
     """The fields of a line in the log of workers."""
     parts = {"name": "redbroker", "levelname": "ERROR", "exc_info": (ValueError, ValueError(), None)}
     line = StderrHandler("json").format(logging.makeLogRecord(parts))
     return (f"log {place}: {kind}" for place, kind in _values("", orjson.loads(line)) if kind)
-
-
-def _spans() -> Iterator[str]:
-    """The attributes of traces."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("redbroker.client.tracing.get_tracer", lambda _: TracerProvider().get_tracer("redbroker"))
-        for value in (None, b"5"):
-            with processing(ConsumerRecord("Orders", 0, 0, 0, None, value, (), 0), "Billing") as span:
-                record_error(span, ValueError())
-            yield from (f"span {name}: {KINDS[type(value)]}" for name, value in span.attributes.items())
 
 
 @contextlib.contextmanager

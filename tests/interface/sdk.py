@@ -1,4 +1,4 @@
-"""What Python programs use: functions, and classes with their methods and fields."""
+"""What the reference of the SDK shows: functions, and classes with their methods and fields."""
 
 import ast
 import enum
@@ -80,10 +80,7 @@ INTERNAL = {
     "Work": "open results",
     "WorkLoop": "leave",
 }
-"""Members that look public, but are meant for other modules of this package. The reference leaves them out.
-
-They stay, because releases have had them. Add none: a new member of this kind begins with an underscore.
-"""
+"""The members that are meant for other modules of this package. The reference leaves them out."""
 
 
 class Field(NamedTuple):
@@ -177,41 +174,11 @@ def _class(cls: type, public: Container[type]) -> Iterator[str]:
         return
     if _has_constructor(cls, public):
         yield f"{name}{_signature(cls)}"
-    members = dict(_members(cls))
-    for attribute in find_public_attributes(cls) - members.keys():
-        yield f"{name}.{attribute}: undocumented"
-    for each, value in members.items():
+    for each, value in _members(cls):
         if isinstance(value, Field):
             yield f"{name}.{each}: {value.kind}" if value.kind else f"{name}.{each}"
         else:
             yield f"{name}.{each}{_signature(value, bound=not isinstance(value, staticmethod))}"
-
-
-def find_public_attributes(cls: type) -> set[str]:
-    """Return each name without a leading underscore that a class defines, or that any of its methods sets on `self`.
-
-    Base classes count if they are from the same package.
-    """
-    package = cls.__module__.partition(".")[0]
-    names: set[str] = set()
-    for base in cls.__mro__:
-        if base.__module__.partition(".")[0] == package:
-            names.update(vars(base), read_annotations(base))
-            names.update(_find_assigned_by_class(base.__module__).get(base.__name__, ()))
-    return {name for name in names if not name.startswith("_")}
-
-
-@functools.cache
-def _find_assigned_by_class(module: str) -> dict[str, set[str]]:
-    """Return the attributes that each class of a module sets on `self`, by the name of the class."""
-    tree = ast.parse(inspect.getsource(sys.modules[module]))
-    definitions = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
-    assigned: dict[str, set[str]] = {}
-    for definition in definitions:
-        for node in ast.walk(definition):
-            if name := _find_own_attribute(node):
-                assigned.setdefault(definition.name, set()).add(name)
-    return assigned
 
 
 def _find_own_attribute(node: ast.AST) -> str | None:

@@ -1,53 +1,50 @@
-"""Programs, scripts and dashboards that use one version work with each later one."""
+"""What the manual shows keeps working, unless CHANGELOG.md says what users must do."""
 
-import functools
 from typing import Any
 
 import pytest
 
 from tests.interface.breaks import breaks, name_of
 from tests.interface.lists import LISTS, broken, path_of
-from tests.interface.sdk import _assigned, find_public_attributes, sdk
+from tests.interface.manual import is_shown
+from tests.interface.sdk import _assigned, sdk
 
 HELP = """
-Programs, scripts, dashboards or other versions that use this would fail. Fix: keep it. A better form can have a new
-name. Only if it was a wrong result or a security hole, correct the line in tests/interface/{}.txt in the same commit,
-and add what users must do to docs/guides/upgrading.md."""
+Programs, scripts, dashboards or other versions that use this would fail. Fix: keep it. Or, if users gain by the change,
+add their upgrade step to CHANGELOG.md, and run `python -m tests.interface`."""
 
 
 @pytest.mark.parametrize("name", LISTS)
 def test_all_that_users_rely_on_is_there(name: str) -> None:
     problems = broken(name, LISTS[name]())
-    assert not problems, "\n".join(problems) + HELP.format(name)
+    assert not problems, "\n".join(problems) + HELP
 
 
-def test_each_name_of_the_sdk_that_looks_public_is_listed() -> None:
+def test_each_name_of_the_sdk_in_the_reference_is_listed() -> None:
     listed_names = {name_of(line) for line in path_of("sdk").read_text().splitlines()}
     new_names = {name_of(line) for line in sdk()} - listed_names
     assert not new_names, (
-        f"Programs can use {sorted(new_names)}, so each later version must keep them. Fix: if they are not meant for"
-        " users, begin their names with an underscore. Otherwise run `python -m tests.interface`."
+        f"The reference shows {sorted(new_names)}. Fix: if they are not meant for users, begin their names with an"
+        " underscore. Otherwise run `python -m tests.interface`."
     )
 
 
-def test_each_way_to_define_an_attribute_is_found() -> None:
-    class Base:
-        def __init__(self) -> None:
-            self.inherited = 1
-            self._hidden = 1
-
-    class Example(Base):
-        constant = 1
-        annotated: int
-
-        def method(self) -> None:
-            self.set_later = 1
-
-        @functools.cached_property
-        def cached(self) -> int:
-            return 1
-
-    assert find_public_attributes(Example) == {"inherited", "constant", "annotated", "method", "set_later", "cached"}
+@pytest.mark.parametrize(
+    ("name", "line", "expected"),
+    [
+        ("settings", "REDBROKER_STORAGE_URL: {str}", True),
+        ("settings", "REDBROKER_TORAGE_UR: {str}", False),
+        ("kafka", "broker log.retention.ms: LONG = 1", True),
+        ("kafka", "broker never.mentioned: LONG = 1", False),
+        ("kafka", "topic never.mentioned: LONG = 1", True),
+        ("deployment", "alert RedisDown", True),
+        ("deployment", "alert NeverMentioned", False),
+        ("deployment", "docker-compose.yml volumes never-mentioned", True),
+        ("storage", "key rb:never-mentioned", True),
+    ],
+)
+def test_a_list_gets_only_stored_names_and_those_of_the_manual(name: str, line: str, expected: bool) -> None:
+    assert is_shown(name, line) == expected
 
 
 def test_what_a_constructor_sets_on_other_objects_is_not_a_field() -> None:
@@ -59,12 +56,6 @@ def test_what_a_constructor_sets_on_other_objects_is_not_a_field() -> None:
             other.foreign = 1
 
     assert _assigned(Meddler.__init__) == {"own": "Exception"}
-
-
-def test_a_later_version_needs_no_more() -> None:
-    assert broken("needs", ["Redis >=7.0"]) == []
-    [problem] = broken("needs", ["Redis >=7.0", "Redis user of apps +getdel"])
-    assert "Redis user of apps +getdel is new" in problem
 
 
 @pytest.mark.parametrize(
