@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from redbroker.app.hosting.host import Host
     from redbroker.app.hosting.instance import Instance
-    from redbroker.engine.interface import ClientEngine
 
 
 def host_of(app: Any) -> Host:
@@ -16,8 +15,3 @@ def host_of(app: Any) -> Host:
 def instance_of(app: Any) -> Instance:
     """The one that has started last."""
     return app._host.instance
-
-
-def engine_of(app: Any) -> ClientEngine:
-    """The engine of a running app."""
-    return host_of(app).declared.sender.engine

@@ -13,7 +13,6 @@ from redbroker.broker.api import consumer_group_heartbeat, metadata
 from redbroker.engine import Engine
 from redbroker.engine.metadata import own_rules
 from redbroker.settings.config import Settings
-from tests.support.apps import engine_of
 from tests.support.command import Result, command
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -62,16 +61,16 @@ async def test_workers_and_apps_create_topics_and_accept_records_by_the_same_rul
         with pytest.raises(KafkaError, match="MESSAGE_TOO_LARGE"):
             await producer.send("first", bytes(2_000_000))
 
-        await change("--set num.partitions=12 --set message.max.bytes=10MB", engine, engine_of(app))
+        await change("--set num.partitions=12 --set message.max.bytes=10MB", engine, app.engine)
         assert await partitions("second") == (12, 12)
         await producer.send("first", bytes(2_000_000))
 
-        await change("--set auto.create.topics.enable=false", engine, engine_of(app))
+        await change("--set auto.create.topics.enable=false", engine, app.engine)
         assert await partitions_from_worker(engine, "third") == 0
         with pytest.raises(KafkaError, match="does not exist"):
             await producer.partitions_for("third")
 
-        await change("--unset auto.create.topics.enable --unset num.partitions", engine, engine_of(app))
+        await change("--unset auto.create.topics.enable --unset num.partitions", engine, app.engine)
         assert await partitions("fourth") == (2, 4)
 
 
@@ -101,7 +100,7 @@ async def test_a_partition_forgets_producers_by_the_present_rule(engine: Engine,
     await engine.topics.create("orders", 1)
     valkey.command("HSET", "rb:{orders:0}:producers", "silent", f"0 {int(time.time()) - 3_600} 0:0:0")
     async with Connection() as app, Producer(app) as producer:
-        await change("--set producer.id.expiration.ms=1m", engine_of(app))
+        await change("--set producer.id.expiration.ms=1m", app.engine)
         await producer.send("orders", b"new")
     assert not valkey.command("HEXISTS", "rb:{orders:0}:producers", "silent")
 
@@ -123,7 +122,7 @@ async def test_members_keep_their_partitions_when_the_session_changes(engine: En
         member = consumer.membership
         before = member.member_id, member.epoch
         rules = "--set group.consumer.session.timeout.ms=3s --set group.consumer.heartbeat.interval.ms=100"
-        await change(rules, engine, engine_of(app))
+        await change(rules, engine, app.engine)
         changed_s = asyncio.get_running_loop().time()
         await until(lambda: member._confirmed_s > changed_s + 3.2)
         assert (member.member_id, member.epoch) == before

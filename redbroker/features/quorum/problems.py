@@ -3,8 +3,10 @@
 from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.admin.reports.problems.storage import capitalize
 from redbroker.admin.reports.problems.storage_state import try_within
-from redbroker.features.quorum.health import STOPPED, WELL, Health, assess_health
-from redbroker.features.quorum.overview import Overview, read_overview
+from redbroker.features.quorum.health import STOPPED, WELL, assess_health
+from redbroker.features.quorum.health import Health as Health
+from redbroker.features.quorum.overview import Overview as Overview
+from redbroker.features.quorum.overview import read_overview
 from redbroker.features.quorum.rules.state import QuorumState
 from redbroker.settings.config import Settings
 

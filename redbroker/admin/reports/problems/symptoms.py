@@ -3,7 +3,8 @@
 from collections.abc import Iterable
 from typing import get_args
 
-from redbroker.admin.reports.service_rows import Health, LinkRow, OutboxRow
+from redbroker.admin.reports.service_rows import Health as Health
+from redbroker.admin.reports.service_rows import LinkRow, OutboxRow
 
 STOPPED_S = 60.0
 """A group without members has stopped if its oldest unread record has waited for so long. A restart takes less."""

@@ -25,6 +25,7 @@ from redbroker.features.jobs.rules.records import (
     read_unique_key,
     wants_result,
 )
+from redbroker.features.jobs.rules.set_ids import is_final_job as is_final_job
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.wire.records import Record, build_batch
