@@ -65,10 +65,7 @@ def forget_trees() -> Iterator[None]:
 
 @cache
 def parsed(path: Path) -> ast.Module:
-    try:
-        return ast.parse(path.read_text(), str(path))
-    except SystemError:  # Python 3.11 counts the depth of recursion wrongly if another thread runs meanwhile
-        return ast.parse(path.read_text(), str(path))
+    return ast.parse(path.read_text(), str(path))
 
 
 # --- Python ---------------------------------------------------------------------------------------------------
