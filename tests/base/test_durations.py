@@ -615,7 +615,7 @@ def test_streams_take_long_times_exactly() -> None:
         assert session(duration).gap_ms == 400_000 * 86_400_000 + 1
 
 
-def test_what_0_7_0_took_as_a_number_still_is_one() -> None:
+def test_false_and_less_than_a_millisecond_count_as_zero() -> None:
     assert (Retry(backoff_s=False).backoff_s, TryAgain("0.4ms").delay_ms) == (0, 0)
     assert redbroker.Producer(linger_ms=False).config.linger_ms == 0
 
