@@ -41,6 +41,7 @@ EDITS = {
     'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
     # Inner names that have changed.
     "from redbroker.app.earlier_attributes import ATTRIBUTES": "ATTRIBUTES = {}",
+    "from redbroker.django_tasks.framework import tasks": "from django import tasks",
 }
 """Strings that are replaced in the folder `tests` of the release. Its examples and its manual are never edited.
 

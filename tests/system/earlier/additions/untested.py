@@ -12,16 +12,12 @@ import shutil
 import subprocess
 import sys
 import textwrap
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
-from sqlalchemy import select
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 import redbroker
 from examples.load import Load
@@ -129,50 +125,6 @@ async def test_a_job_runs_before_it_expires(block: str) -> None:
         assert not app.health()["queues"][0].get("expired")
 
 
-@dataclass
-class Placed:
-    customer: str
-
-
-class Base(DeclarativeBase):
-    pass
-
-
-class Order(Base):
-    __tablename__ = "orders"
-    customer: Mapped[str] = mapped_column(primary_key=True)
-
-
-class Invoice(Base):
-    __tablename__ = "invoices"
-    customer: Mapped[str] = mapped_column(primary_key=True)
-
-
-@for_each_block(r"outbox_tables\(Base.metadata\).*\napp = ")
-async def test_an_order_in_the_outbox_is_billed(block: str, tmp_path: Path) -> None:
-    engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop")
-    names: dict[str, Any] = {
-        "Base": Base,
-        "Invoice": Invoice,
-        "Order": Order,
-        "Placed": Placed,
-        "Session": async_sessionmaker(engine),
-        "engine": engine,
-        "__name__": "outbox_page",
-    }
-    try:
-        await run(block, "outbox.md", names)
-        async with engine.begin() as database:
-            await database.run_sync(Base.metadata.create_all)
-        async with names["app"].test() as t:
-            await names["buy"]("ann")
-            await t.settle()
-        async with engine.begin() as database:
-            assert list(await database.scalars(select(Invoice.customer))) == ["ann"]
-    finally:
-        await engine.dispose()
-
-
 SQLITE_SHOP = {
     "config/settings.py": """
         import os
@@ -217,32 +169,6 @@ def django_shop(tmp_path: Path) -> Path:
     return folder
 
 
-DJANGO_OUTBOX = """
-from django.core.management import call_command
-from config.broker import app
-from orders.jobs import confirm
-from orders.models import Order
-from redbroker import outbox_tables
-
-outbox_tables("orders.models")
-call_command("migrate", run_syncdb=True, verbosity=0)
-email = "ann@example.com"
-exec({block!r})
-with app.test() as t:
-    t.settle()
-"""
-
-
-@for_each_block(r"outbox\.add\(connection, confirm")
-def test_a_job_in_the_outbox_of_django_runs(block: str, django_shop: Path, tmp_path: Path) -> None:
-    # Another block declares the outbox.
-    with (django_shop / "config" / "broker.py").open("a") as file:
-        file.writelines(find_blocks(r"\A# config/broker\.py", ROOT / "docs" / "guides" / "outbox.md"))
-    program = DJANGO_OUTBOX.format(block=block)
-    output = run_python("manage.py", "shell", "-c", program, folder=django_shop, SHOP_DB=str(tmp_path / "shop"))
-    assert "To: ann@example.com" in output
-
-
 DJANGO_TRANSACTION = """
 from django.db import connection, transaction
 
@@ -267,24 +193,6 @@ def run_with_task_settings(program: str, settings: str, tmp_path: Path) -> str:
     (tmp_path / "page_settings.py").write_text(module)
     folder = ROOT / "tests" / "django_tasks"
     return run_python("-c", program, folder=folder, DJANGO_SETTINGS_MODULE="page_settings", PYTHONPATH=str(tmp_path))
-
-
-DJANGO_TASK = """
-import django
-django.setup()
-from project.tasks import echo
-
-with echo.get_backend().app.test() as t:
-    result = echo.enqueue("tea")
-    t.settle()
-    result.refresh()
-print(result.return_value)
-"""
-
-
-@for_each_block(r'\ATASKS = (?!.*"outbox")')
-def test_a_task_of_django_runs(block: str, tmp_path: Path) -> None:
-    assert run_with_task_settings(DJANGO_TASK, block, tmp_path) == "[['tea'], {}]\n"
 
 
 DJANGO_TASK_IN_OUTBOX = """
