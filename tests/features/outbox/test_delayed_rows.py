@@ -116,8 +116,10 @@ async def test_add_and_transactions_of_handlers_are_refused_without_the_api_for_
         async with service.app:
             commit_delayed(service, engine, "ann:overdue", "100ms")
             await until(lambda: len(outcomes) == 2, 30)
-            has_api = Brokers.has_api
-            monkeypatch.setattr(Brokers, "has_api", lambda self, name: "delayed" not in name and has_api(self, name))
+        # The stop has committed the transactions, which need the API.
+        has_api = Brokers.has_api
+        monkeypatch.setattr(Brokers, "has_api", lambda self, name: "delayed" not in name and has_api(self, name))
+        async with service.app:
             with pytest.raises(DeliveryError, match="Apache Kafka has none"):
                 commit_delayed(service, engine, "bob:overdue")
             service.commit(engine, "bob:paid")
