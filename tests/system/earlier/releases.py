@@ -39,6 +39,8 @@ NOT_RUN = {
 EDITS = {
     # Tests listen only on loopback.
     'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
+    # Django has its own tasks, so their backport is not installed.
+    "from django_tasks import task": "from django.tasks import task",
     # Inner names that have changed.
     "from redbroker.app.earlier_attributes import ATTRIBUTES": "ATTRIBUTES = {}",
     "from redbroker.django_tasks.framework import tasks": "from django import tasks",
