@@ -67,7 +67,7 @@ test-long: .venv/.compiled ## run the long tests; ARGS=tests/features/streams: o
 search-faults: .venv/.compiled ## run long tests and faults with new seeds for MINUTES=15; ARGS=--list: show what ran when
 	@$(PY) -m tests.runs.search --minutes $(or $(MINUTES),15) $(PARTS) $(ARGS)
 
-faults: .venv/.test ## test with real faults for MINUTES=30; SEED: repeat a run; FROM=27af74d6: a rolling update instead
+faults: .venv/.test ## test with real faults for MINUTES=30; SEED: repeat a run; FROM=COMMIT: a rolling update instead
 	@$(PY) -m tests.system.faults run --minutes $(or $(MINUTES),30) $(if $(SEED),--seed $(SEED)) $(if $(FROM),--from $(FROM)) $(ARGS)
 
 simulate: .venv/.test ## test with faults on virtual time; SEED=7 RUNS=1: repeat a run; MINUTES=10: draw seeds

@@ -15,7 +15,7 @@ def create_tables(engine: sa.Engine, *schemas: str) -> None:
 
 
 def start_relay(engine: sa.Engine, schema: str) -> None:
-    """Store the lock, which is all that a relay of 0.8 stores."""
+    """Store the lock, which is all that a table without an owner has."""
     column(engine, f"INSERT INTO {schema}.redbroker_relay VALUES ('relay', 'other', 0) RETURNING id")
 
 

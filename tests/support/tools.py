@@ -68,7 +68,7 @@ def fetched[T](found: T | str, tool: str) -> T:
 def need_compiled(is_compiled: object) -> None:
     """For tests of the C code."""
     if not is_compiled:
-        missing("a C compiler with Python's headers (then `make clean`)")
+        missing("a compiler for C23, with Python's headers (then `make clean`)")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -166,7 +166,7 @@ def _find_services(group: Group, topic: str) -> set[str]:
         return set()
     uses = [(name, service) for name, (service, _) in group.handlers.items()]
     for member in group.members.values():
-        if member.label is not None:  # 0.9 stores only these
+        if member.label is not None:  # a group without stored handlers has only these
             uses += [(name, member.label.service) for name in member.topics]
     services_in_topic = {service for name, service in uses if name == topic}
     return services_in_topic or {service for _, service in uses}

@@ -52,7 +52,8 @@ def _has_handler(group: ConsumerGroup, topic: str, service: str, handler: str) -
     """Return whether a group has or had one of the functions in `handler`, in which commas separate their names."""
     known_handlers = [group.handlers[topic]] if topic in group.handlers else []
     labels = [member.label for member in group.members.values() if topic in member.topics]
-    known_handlers += [(label.service, label.handler) for label in labels if label]  # 0.9 stores only these
+    # A group without stored handlers has only the labels of its members.
+    known_handlers += [(label.service, label.handler) for label in labels if label]
     functions = set(handler.split(", "))
     return any(
         known_service == service and not functions.isdisjoint(known_handler.split(", "))

@@ -95,7 +95,7 @@ async def test_without_one_right_the_start_names_it_or_all_works(
             assert "redbroker doctor --redis-acl" in message
             assert redis7.info("rdb_changes_since_last_save") == changes
         elif f"Redis does not run {name.upper()} " in caplog.text:
-            assert not redis7.info("redis_version").startswith("7.0."), "there, 0.7 has refused each of them"
+            assert not redis7.info("redis_version").startswith("7.0."), "Redis 7.0 refuses each of them"
             await use_what_remains(url, missing=name.upper())
         else:
             await workload(url)

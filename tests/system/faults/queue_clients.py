@@ -27,7 +27,14 @@ from redbroker.engine.log.log import Bounds
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import Delivery, ShareReader
-from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, SharePartition, ShareState
+from redbroker.engine.shares.shares import (
+    Acknowledgement,
+    AcquiredRange,
+    ShareLimits,
+    SharePartition,
+    ShareRules,
+    ShareState,
+)
 from redbroker.features.jobs.remote.reader import WorkerReader
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
@@ -35,11 +42,6 @@ from tests.support.apps import instance_of
 from tests.system.faults.history import History, payload, value_of
 from tests.system.faults.place import ATTEMPTS, DELIVERY_S, JOBS, LETTERS, LOCK_S, QUIET, RETRY_S, TICKS, Place
 from tests.system.faults.stream_clients import read
-
-try:
-    from redbroker.engine.shares.shares import ShareRules
-except ImportError:  # a rolling update also runs this file with 0.11 or earlier
-    from redbroker.engine.shares.reader import ShareRules
 
 MEMBERS = ("confluent-members", "engine-members", "sdk-members")
 CONFIGS = {

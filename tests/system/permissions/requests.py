@@ -133,7 +133,7 @@ async def wait_for_result(stage: Stage, team: Team) -> Outcome:
 
 
 def set_keep(api: Any, queue: str) -> Action:
-    """Return the action that sets `keep` to a second, as Kafka's tools and services of 0.8 do."""
+    """Return the action that sets `keep` to a second, as Kafka's tools do."""
 
     async def send(stage: Stage, team: Team) -> Outcome:
         resource = api.request.struct("resources")
