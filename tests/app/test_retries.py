@@ -109,7 +109,7 @@ def test_two_groups_never_share_a_retry_topic(one: tuple[str, str], other: tuple
         assert len({choose_retry_topic(*each, 1).replace(".", "_") for each in (one, other)}) == 2
 
 
-def test_retry_topics_of_earlier_versions_are_still_read() -> None:
+def test_retry_topics_with_plain_names_are_still_read() -> None:
     assert compile_pattern(build_retry_pattern("orders", "eu.billing"))("orders.eu.billing.retry-3")
 
 

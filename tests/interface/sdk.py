@@ -73,8 +73,7 @@ INTERNAL = {
     "SubtopologyDescription": "keep",
     "Table": "__init__ readable stream_type view with_old",
     "TimeWindows": "closed end_ms layout open_ms starts",
-    "Topology": "__init__ add internal move_topics names new_name nodes origins sources stored subtopologies types"
-    " uncertain",
+    "Topology": "__init__ add internal new_name nodes origins sources stored types",
     "TypedTopic": "__init__ check_types has_own_keys has_schemas is_untyped new_partitions schemas serdes state_serdes"
     " types value_type",
     "Work": "open results",

@@ -7,7 +7,7 @@
 --   +<token>    a connection to a worker
 --   -           a connection to a worker, which the client has closed
 --
--- A "!" before an entry is ignored.
+-- A stored entry can begin with "!", which is ignored.
 --
 -- A call can test only the members that it names: its last `named_count` keys are their channels. So a call that takes
 -- a sample returns the subscribers in it, for the next call. A probe has no optional keys. `action` is one of

@@ -1,4 +1,4 @@
-"""Jobs with tagged values, `expires`, `unique_until`, `skip_if_busy` and a limit per key. Up to 0.9, there are none."""
+"""Jobs with tagged values, `expires`, `unique_until`, `skip_if_busy` and a limit per key. Older fixtures lack them."""
 
 import asyncio
 import math

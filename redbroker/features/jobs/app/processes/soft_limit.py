@@ -122,7 +122,7 @@ def _is_uninterrupted(frame: FrameType) -> bool:
 def _leaves_block_open(frame: FrameType) -> bool:
     """Return whether a frame that returns now has yielded, or has begun a `with` block, such as a transaction."""
     instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-    if instruction == "YIELD_VALUE":
+    if instruction in ("YIELD_VALUE", "RESUME"):  # the second, if a suspended generator is closed
         return True
     return instruction.startswith("RETURN") and frame.f_code.co_name in BLOCK_OPENERS
 
