@@ -155,6 +155,7 @@ Cluster: rb:{meta}:…
                             offset. "emptied": all topics were lost. Scored by the time, see health/losses.py
     versions       hash     `topics` and `workers`: the time of the last change, always growing;
                             `listed`: equals `topics` while topics exist, see lua/lib/topics_lost.lua
+                            `lost_until`: some seconds after processes with tiered topics have found Redis empty
                             `workers_history`: the last changes of workers, see lua/lib/worker_history.lua
     journal        zset     the latest changes of `topics` and of configs, scored by version, see lua/lib/journal.lua
     cluster        string   cluster id

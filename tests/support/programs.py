@@ -12,6 +12,7 @@ RUN_MODULE = """
 import os, runpy, sys
 _, root, folder, *sys.argv = sys.argv
 os.environ["PYTHONPATH"] = root
+sys.dont_write_bytecode = True  # tests rewrite their programs within a second
 os.chdir(folder)
 sys.path[:0] = [folder, root]
 runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

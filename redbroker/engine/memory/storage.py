@@ -172,7 +172,7 @@ class MemoryNotifications(Notifications):
         # waiters wake only if it grows. The clock of a test stands still, so a running number replaces it.
         if channel.endswith(b":free"):
             self._free_counter += 1
-            message = b"0 %d" % self._free_counter
+            message = b"0 0%d" % self._free_counter  # one zero means database 0
         self._loop.call_soon(self.received, channel, message)
 
     def wake_after_clock_change(self) -> None:

@@ -89,7 +89,7 @@ class Services:
     def __init__(self, folder: Path, storage: Server) -> None:
         self.folder = folder
         self.storage = storage
-        self.environment = {**os.environ, "REDBROKER_STORAGE_URL": storage.url, "PYTHONDONTWRITEBYTECODE": "1"}
+        self.environment = {**os.environ, "REDBROKER_STORAGE_URL": storage.url}
         self.processes: dict[str, subprocess.Popen[str]] = {}
 
     def deploy(self, name: str, code: str, send: str = "asyncio.sleep(0)") -> None:

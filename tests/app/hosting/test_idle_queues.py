@@ -38,7 +38,7 @@ class Services:
 
     def __init__(self, folder: Path, storage: Server) -> None:
         self.folder = folder
-        self.environment = {**os.environ, "REDBROKER_STORAGE_URL": storage.url, "PYTHONDONTWRITEBYTECODE": "1"}
+        self.environment = {**os.environ, "REDBROKER_STORAGE_URL": storage.url}
 
     @contextlib.contextmanager
     def running(self, name: str, code: str = "", *, until: str = "partitions assigned") -> Iterator[Path]:

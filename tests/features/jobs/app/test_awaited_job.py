@@ -61,7 +61,7 @@ async def test_a_cancelled_job(jobs: Queue[str]) -> None:
                 await sent.result()
 
     async def cancel_without_trace() -> None:
-        """Cancel the job, and leave nothing that tells its sender so."""
+        """Cancel the job, and leave nothing that shows this to its sender."""
         gone = await engine.delayed.cancel(topic, 0, "jobs", "one", id=new_id())
         await engine.delayed.forget(topic, 0, f"cancelled {gone.id}")
 

@@ -51,7 +51,7 @@ class RedisClock:
             redis_ms = await get_queue_store(self._sender, self._queue).now_ms(topic)
             self._offset_ms = redis_ms - now_s() * 1000
         except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # Apache Kafka does not tell its time
+            if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # Apache Kafka does not report its time
                 raise
         self._read_s = now_s()
         is_slow = self._read_s - began_s > SLOW_READ_S
