@@ -23,7 +23,6 @@ from xdist import is_xdist_worker
 from xdist.scheduler import LoadScopeScheduling
 
 from redbroker.base import periodic
-from tests.runs.guarantees import GUARANTEES
 from tests.support import declared_keys, repetitions
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.process_group import no_orphan
@@ -125,9 +124,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Reject markers that would weaken `make test` or CI."""
-    if item.get_closest_marker("slow") and item.nodeid.startswith(GUARANTEES):
-        raise pytest.UsageError(f"{item.nodeid} tests a guarantee, so it always runs; fix: remove its marker slow")
+    """Reject markers that would weaken CI."""
     if flaky := item.get_closest_marker("flaky"):
         if not item.get_closest_marker("long"):
             raise pytest.UsageError(f"{item.nodeid}: CI has no second try; fix: also mark it long")

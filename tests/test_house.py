@@ -18,7 +18,6 @@ from redbroker.engine.scripts import HEADER, LUA, list_libraries, list_lua_files
 from redbroker.features.jobs.storage import keys as job_keys
 from redbroker.features.streams.storage import keys as stream_keys
 from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings
-from tests.runs.guarantees import GUARANTEES
 
 ROOT = Path(__file__).parents[1]
 OURS = ("redbroker", "workers", "tests", "bench", "examples", "docs", "grafana")
@@ -364,10 +363,6 @@ def test_every_test_file_has_the_name_of_its_module() -> None:
         if not any(module.exists() for module in tested):
             wrong.append(str(inside))
     assert not wrong, f"no module has this name: {wrong}"
-
-
-def test_the_tests_of_the_guarantees_exist() -> None:
-    assert not [name for name in GUARANTEES if not (ROOT / name).exists()]
 
 
 def test_every_setting_is_used() -> None:

@@ -13,6 +13,8 @@ from tests.support.servers import Server
 from tests.support.teams import Commands
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["redis", pytest.param("port", marks=pytest.mark.slow)])
 def commands(request: pytest.FixtureRequest, valkey: Server) -> Iterator[Commands]:

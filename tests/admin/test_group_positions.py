@@ -40,6 +40,8 @@ from tests.support.servers import Server
 from tests.support.waiting_records import History
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 END = 40_000
 MANY = [0, *sorted(Random(1).sample(range(2, END - 1), 8_000))]
 """Too many for the metadata."""
@@ -194,7 +196,6 @@ async def test_previews_count_the_retries_that_are_not_done(engine: Engine, clus
     assert [move.records for move in plan.moves] == [3]
 
 
-@pytest.mark.slow
 async def test_the_journal_of_a_real_handler_is_counted_and_kept(valkey: Server) -> None:
     broken = {f"bad-{number}" for number in range(0, 2_400, 2)}
     keys = [f"bad-{number}" if number % 2 == 0 else f"good-{number}" for number in range(2_400)]

@@ -76,6 +76,7 @@ def test_a_row_is_slower_only_if_five_rounds_agree(name: str, values: list[int],
     assert find_slower(results, [name]) == ([name] if is_slower else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("time_ms", "exit_code"), [(12, 0), (13, 1)])
 def test_a_slower_row_fails_the_run(monkeypatch: pytest.MonkeyPatch, capsys, time_ms: int, exit_code: int) -> None:
     def run(contender: Contender, sizes: Sizes) -> Samples:

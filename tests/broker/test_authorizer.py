@@ -55,6 +55,8 @@ from tests.support.requests import TOPIC_FIELDS, VALUES, error_codes, filled
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, only, request_frame
 
+pytestmark = pytest.mark.slow
+
 load_apis()
 
 OPEN = {"ApiVersions", "DescribeCluster", "SaslAuthenticate", "SaslHandshake"}
@@ -109,7 +111,6 @@ def test_every_api_declares_a_right_or_is_open() -> None:
     assert {api.name for api in APIS.values() if not api.request_permission and not api.resource_permissions} == OPEN
 
 
-@pytest.mark.slow
 async def test_a_user_without_acls_learns_nothing_in_any_version(secured: DirectWorker, values: dict[str, Any]) -> None:
     secured.session = Session("127.0.0.1", "User:mallory")
     for api in APIS.values():
@@ -213,7 +214,6 @@ REQUESTS: dict[tuple[str, Permission], dict[str, Any]] = {
 """Fields that a request needs, so that the API requires the right."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("api", "right"), OTHER_PERMISSIONS, ids=lambda each: each.name)
 async def test_a_client_without_one_of_several_permissions_is_rejected(
     api: Api,
@@ -548,7 +548,6 @@ def test_super_users_are_names_or_principals() -> None:
     assert users == ("User:alice", "User:bob", "User:CN=ops,O=Acme")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -588,7 +587,6 @@ async def test_others_continue_during_a_request_with_many_denied_names(
     assert set(error_codes(sending.result())) <= set(ERRORS.values())
 
 
-@pytest.mark.slow
 async def test_a_request_with_many_denied_names_costs_little(secured: DirectWorker) -> None:
     """Each denial takes a few microseconds, so that one request cannot block the others."""
     secured.session = Session("127.0.0.1", "User:mallory")

@@ -23,6 +23,8 @@ from tests.support.notes import noted
 from tests.support.quorum import COPY_OPTIONS, Quorum, Voter, a_quorum
 from tests.support.servers import Server, started, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def copy_list(epoch: int) -> tuple[str | int, ...]:
     """A command that gives a server the copy list of other voters."""
@@ -51,7 +53,6 @@ def refusal(quorum: Quorum, *words: str) -> str:
     return result.err
 
 
-@pytest.mark.slow
 def test_status_shows_who_leads_and_what_is_missing(quorum: Quorum) -> None:
     seen = cluster(quorum, "status", "--format", "json").json
     assert seen["leader"] in (1, 2, 3)
@@ -87,7 +88,6 @@ def test_status_does_not_promise_writes_that_wait(quorum: Quorum) -> None:
     assert copy == Copy("b:1", False, False, "is not connected to the master")
 
 
-@pytest.mark.slow
 def test_a_copy_is_added_promoted_and_removed(quorum: Quorum) -> None:
     user = ("ACL", "SETUSER", "shop", "on", ">secret")
     with Server(*COPY_OPTIONS) as new:
@@ -207,7 +207,6 @@ def test_a_voter_in_place_of_a_redis_server_is_named(quorum: Quorum) -> None:
     assert "this is a voter of RedBroker, no Redis server. fix: use redis+voters://" in result.err
 
 
-@pytest.mark.slow
 def test_a_copy_that_is_not_in_sync_becomes_the_master_only_on_request() -> None:
     with a_quorum(copies=2, voters=1, copies_min=1) as quorum:
         master = quorum.master()
@@ -258,7 +257,6 @@ def parts() -> Iterator[tuple[list[Server], list[Voter]]]:
             voter.close()
 
 
-@pytest.mark.slow
 def test_init_deletes_no_data_by_surprise() -> None:
     with parts() as ((empty, other, full), voters):
 

@@ -5,7 +5,7 @@ import pytest
 from redbroker.settings.kafka_configs.tables import RULES
 from tests.support.command import as_json, command
 
-pytestmark = pytest.mark.usefixtures("storage")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("storage")]
 
 
 def test_broker_configs_apply_to_all_topics() -> None:

@@ -9,6 +9,8 @@ from redbroker.base.errors import UsageError
 from redbroker.cli import csv_rows
 from redbroker.cli.csv_rows import CsvTable
 
+pytestmark = pytest.mark.slow
+
 ROWS = [{"faa": "04G", "name": 'Zürich, "Kloten"; CH', "alt": "007"}, {"faa": "JFK", "name": "New\nYork", "alt": ""}]
 TABLE = 'faa~name~alt$04G~"Zürich, ""Kloten""; CH"~007$JFK~"New\nYork"~$'
 """`~` stands for the separator, and `$` for the end of a row."""

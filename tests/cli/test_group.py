@@ -30,6 +30,8 @@ from tests.support.teams import Commands
 from tests.support.worker import DirectWorker, a_batch
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 load_apis()
 HOUR_AGO_MS = int(time.time() * 1_000) - 3_600_000
 
@@ -128,7 +130,6 @@ def test_a_share_group_is_shown_and_deleted(storage: Server) -> None:
     assert as_json("group", "list") == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("through_port", [False, True])
 def test_a_streams_group_is_shown_moved_and_deleted(storage: Server, *, through_port: bool) -> None:
     at(storage, lambda worker: join_streams(worker.engine, "counter", "a", "b", commit=4))
@@ -186,7 +187,6 @@ def test_groups_are_listed_and_filtered_by_state(storage: Server) -> None:
     assert [each["group"] for each in as_json("group", "list", "--state", "stable,dead")] == ["app"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["reports[/eu]", "[bold]loud", "a\x1b[2Jb"])
 def test_a_group_with_any_name_can_be_shown_moved_and_deleted(storage: Server, name: str) -> None:
     at(storage, lambda worker: worker.engine.offsets.commit(name, [Commit("orders", 0, 1)]))
@@ -198,7 +198,6 @@ def test_a_group_with_any_name_can_be_shown_moved_and_deleted(storage: Server, n
     assert command("group", "delete", name, "--yes").out == f"deleted {shown}\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("to", "offset"), [("start", 0), ("end", 10), ("7", 7), ("-2", 8), ("@2h", 0), ("@1ms", 10)])
 def test_a_group_is_moved_to_a_position(storage: Server, to: str, offset: int) -> None:
     at(storage, commit_four)

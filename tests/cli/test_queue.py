@@ -14,6 +14,8 @@ from tests.support.command import as_json, command
 from tests.support.notes import noted
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 20
 
 
@@ -73,7 +75,6 @@ def states() -> tuple[int, ...]:
     return tuple(found[name] for name in ("waiting", "delayed", "running", "retrying", "dead_letters"))
 
 
-@pytest.mark.slow
 def test_a_queue_is_shown_with_its_jobs(storage: Server) -> None:
     assert command("queue", "list").out.startswith("no queues yet: an app creates them at its start\nstorage: ")
     with running(mailer(storage), "fail", "ok", delay="1h"):

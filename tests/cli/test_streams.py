@@ -18,6 +18,8 @@ from tests.support.servers import Server
 from tests.support.shop_streams import leave_waiting, run_shop
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
 
 def shop(storage: str) -> RedBroker:
     app = RedBroker(storage, application_id="shop")
@@ -44,7 +46,6 @@ async def run(storage: str, *, check: bool = False) -> int:
         return total
 
 
-@pytest.mark.slow
 def test_an_application_is_shown_and_reset(storage: Server) -> None:
     assert asyncio.run(run(storage.unix_url, check=True)) == 2
     assert as_json("streams", "list") == [{"application": "shop", "members": 0, "tasks": 4, "lag": 0, "stores": 1}]
@@ -98,7 +99,6 @@ def test_an_application_is_shown_and_reset(storage: Server) -> None:
     assert "there is no stream application shop; `redbroker streams list`" in command("streams", "describe", "shop").err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_reset_reads_tables_from_their_start(storage: Server, is_known: bool) -> None:
     async def joined(rows: list[tuple[str, str]]) -> list[str]:
@@ -178,7 +178,6 @@ def sum_orders(
     return asyncio.run(run())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("timed", [False, True])
 def test_a_resent_record_counts_once_after_each_reset(storage: Server, timed: bool) -> None:
     assert sum_orders(storage, [1, 10, 100], failing={10}, timed=timed) == 101
@@ -189,7 +188,6 @@ def test_a_resent_record_counts_once_after_each_reset(storage: Server, timed: bo
         assert sum_orders(storage, timed=timed) == 111
 
 
-@pytest.mark.slow
 def test_an_original_that_is_deleted_after_the_reset_is_logged(
     storage: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -261,7 +259,6 @@ def test_a_reset_names_the_compacted_topics_that_streams_look_up(storage: Server
     assert "compacted" not in command("streams", "reset", "shop", "--to", "end", "--dry-run").err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["delete", "compact,delete"])
 def test_a_reset_names_the_input_that_it_cannot_read_again(storage: Server, policy: str) -> None:
     assert command("topic", "create", "orders", "--partitions", "1", "--config", f"cleanup.policy={policy}").code == 0

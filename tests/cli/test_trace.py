@@ -16,7 +16,7 @@ from tests.support.servers import Server
 from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("storage")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("storage")]
 
 
 def produce(folder: Path, topic: str, lines: str, *options: str) -> None:
@@ -209,7 +209,6 @@ def teams(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Teams]:
         yield running
 
 
-@pytest.mark.slow
 def test_a_trace_finds_what_it_finds_over_redis_but_only_in_topics_that_the_user_may_read(teams: Teams) -> None:
     others = "".join(f"other:{Random(seed).randbytes(25_000).hex()}\n" for seed in range(40))
     lines = teams.file("parcels", f"parcel-7:oldest\n{others}parcel-7:newest\n")
@@ -228,7 +227,6 @@ def test_a_trace_finds_what_it_finds_over_redis_but_only_in_topics_that_the_user
     assert "b.parcels" not in output
 
 
-@pytest.mark.slow
 def test_a_trace_that_can_read_no_partition_does_not_say_nothing_found(
     teams: Teams, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,7 +239,6 @@ def test_a_trace_that_can_read_no_partition_does_not_say_nothing_found(
     assert "a.parcels:0 cannot be read" in result.out
 
 
-@pytest.mark.slow
 def test_a_trace_says_nothing_found_only_if_the_user_may_read_a_record(teams: Teams) -> None:
     lines = teams.file("parcels", "parcel-7:sent\n")
     teams.redis.out(f"produce visible.parcels -p 0 -k : --file {lines}")

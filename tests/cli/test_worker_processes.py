@@ -10,6 +10,8 @@ import time
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from examples.clients import Consuming, Producing, create_topic, leaders
 from examples.processes import Process
 from redbroker.base.children import STABLE_S
@@ -17,6 +19,8 @@ from redbroker.cli.worker_processes import Worker
 from redbroker.settings.config import Settings
 from tests.support.command import REDBROKER, own_process
 from tests.support.servers import free_port, wait_until
+
+pytestmark = pytest.mark.slow
 
 RECORDS = 6_000
 

@@ -1,10 +1,13 @@
 """A reader who follows the lines of a graph finds the operations that the application has connected."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.console.graph import STEPS_MAX, arrange_steps
 from redbroker.features.streams.state.description import Application, Operation, SubtopologyDescription
+
+pytestmark = pytest.mark.slow
 
 
 def application(parents: list[set[int]]) -> Application:

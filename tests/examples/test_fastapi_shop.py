@@ -26,6 +26,8 @@ from tests.support.programs import ROOT
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.tools import missing
 
+pytestmark = pytest.mark.slow
+
 PROJECT = ROOT / "examples" / "fastapi_shop"
 PAGE = (ROOT / "docs" / "guides" / "production.md").read_text()
 FIRST_SECTIONS = PAGE.partition("## 8. Change an event")[0]
@@ -277,7 +279,6 @@ def crash_database(shop: Shop) -> None:
     shop.postgres.start()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_each_order_is_billed_once_despite_a_dead_letter_outages_and_a_kill(shop: Shop) -> None:
     set_up_project(shop)
@@ -321,7 +322,6 @@ def accept_both_names(source: str) -> str:
     return source.replace("cents: int", field)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_each_order_is_billed_once_although_senders_were_deployed_first(shop: Shop) -> None:
     set_up_project(shop)

@@ -4,7 +4,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.servers import Server
+
+pytestmark = pytest.mark.slow
 
 
 def test_jobs_are_retried_followed_and_cancelled(valkey: Server) -> None:

@@ -51,6 +51,7 @@ def test_each_selector_gets_the_filter_and_no_string_does() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.needs("prometheus", "promtool")
 @pytest.mark.parametrize(
     ("series", "variable", "options"),

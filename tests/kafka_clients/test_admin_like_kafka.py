@@ -16,6 +16,8 @@ from tests.support.servers import Server
 from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path(__file__).with_name("admin")
 KAFKA = read((FOLDER / "kafka-4.4.txt").read_text())
 DIFFERENT = read((FOLDER / "differences.txt").read_text())

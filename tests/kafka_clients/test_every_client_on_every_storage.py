@@ -14,6 +14,8 @@ from tests.kafka_clients import test_aiokafka, test_confluent_kafka, test_kafka_
 from tests.kafka_clients.conftest import Cluster, two_workers
 from tests.support.repetitions import in_long
 
+pytestmark = pytest.mark.slow
+
 Pair = tuple[bytes | None, bytes | None]
 Found = Sequence[tuple[int, int, bytes | None, bytes | None, list[tuple[str, bytes]]]]
 """The partition, offset, key, value and headers of records."""

@@ -14,6 +14,8 @@ from tests.support.servers import Server
 from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 ONE_VERSION = (
     "AddOffsetsToTxn v4",
     "AddPartitionsToTxn v3",

@@ -4,10 +4,14 @@ import re
 import zipfile
 from typing import Any
 
+import pytest
+
 from redbroker import RedBroker
 from redbroker.cli.streams_plan_view import format_plan
 from tests.features.streams.flights.data import find_folder, parse_rows, parse_scheduled_ms, read_table
 from tests.manual.test_streams_page import DOCS, run_examples
+
+pytestmark = pytest.mark.slow
 
 PAGE = "internals/streams.md"
 

@@ -16,6 +16,8 @@ from redbroker.security.principals import NoPrincipalError, PrincipalRules, form
 from redbroker.settings.config import SettingsError
 from tests.support.repetitions import quick_examples
 
+pytestmark = pytest.mark.slow
+
 JAVA = json.loads((Path(__file__).parent / "java_names.json").read_text())
 """X.501 names (DER, in hex), and what `new X500Principal(der).getName()` of Java 25 returns for each."""
 

@@ -19,6 +19,8 @@ from tests.support.reading import reader, records
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 START = datetime(2026, 1, 1, tzinfo=UTC)
 START_MS = round(START.timestamp() * 1000)
 ONCE = Retry(attempts=1)
@@ -224,7 +226,6 @@ async def test_a_rejected_event_fails_only_its_record_in_a_transaction(valkey: S
     assert [value for value, _ in shop.handled] == ["tea", "milk"]
 
 
-@pytest.mark.slow
 async def test_waiting_events_are_no_lag(valkey: Server) -> None:
     shop = Shop(valkey.url)
     registry = CollectorRegistry()
@@ -248,7 +249,6 @@ async def test_waiting_events_are_no_lag(valkey: Server) -> None:
     await as_json_in_process(valkey.url, "lag", "--max", "0")
 
 
-@pytest.mark.slow
 async def test_the_dead_letter_of_an_event_is_sent_again_at_once(valkey: Server) -> None:
     shop = Shop(valkey.url)
     attempts: list[str] = []
@@ -266,7 +266,6 @@ async def test_the_dead_letter_of_an_event_is_sent_again_at_once(valkey: Server)
         await until(lambda: attempts == ["tea", "tea"])
 
 
-@pytest.mark.slow
 async def test_a_backup_keeps_waiting_events(valkey: Server) -> None:
     sender = RedBroker(valkey.url)
     deadlines = sender.topic("deadlines", key=str, value=str, partitions=3)

@@ -2,12 +2,15 @@
 
 import time
 
+import pytest
 from confluent_kafka import Consumer, Producer
 
 from examples.clients import QUIET, create_topic
 from redbroker.engine.metadata.rendezvous import Rendezvous, Worker
 from tests.support.servers import Server
 from tests.support.worker_process import addresses_of, running_workers
+
+pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 2.0
 LIMIT_S = 15.0

@@ -131,6 +131,7 @@ def test_only_an_event_that_is_long_overdue_is_a_problem(valkey: Server) -> None
     assert "overdue" in command(*problem["fix"].split()[1:]).out.lower()
 
 
+@pytest.mark.slow
 def test_the_console_shows_them_to_those_who_may_see_them(valkey: Server) -> None:
     with with_acls(valkey) as site:
         store(site, acls=acl("ann", "describe", topic="orders"))

@@ -10,6 +10,8 @@ from tests.system.faults.drawn_options import HandlerOptions, JobOptions, draw_s
 from tests.system.faults.drawn_service import DrawnService
 from tests.system.faults.history import History
 
+pytestmark = pytest.mark.slow
+
 Ops = list[dict[str, Any]]
 A = "s/writer/1"
 B = "s/writer/2"

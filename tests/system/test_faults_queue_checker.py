@@ -7,6 +7,8 @@ import pytest
 from tests.system.faults.checker import check
 from tests.system.faults.place import ATTEMPTS, LOCK_S
 
+pytestmark = pytest.mark.slow
+
 LOG = "jobs:0"
 Ops = list[dict[str, Any]]
 

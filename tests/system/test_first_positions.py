@@ -61,6 +61,7 @@ async def test_a_new_group_says_how_many_records_it_skips(
     assert f"{count} records of orders:0 (offsets 1 to {count})" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "change"),
     [

@@ -47,6 +47,7 @@ class Service:
         await until(lambda: consumer.polled_to(FIRST) == end_offset)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", MODES)
 @pytest.mark.parametrize(("policy", "position"), [("earliest", 1), ("by_duration:PT1H", 2), ("latest", 3)])
 async def test_a_deleted_offset_is_reset_only_once(

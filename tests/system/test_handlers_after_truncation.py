@@ -97,6 +97,7 @@ async def send(connection: Connection, name: str, count: int) -> str:
     return f"{name} {count - 1}"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("options", "seed"), [*QUICK_RUNS, *in_long(*FURTHER_RUNS)])
 async def test_random_truncations_and_deploys(connection: Connection, options: str, seed: int) -> None:
@@ -131,6 +132,7 @@ async def test_random_truncations_and_deploys(connection: Connection, options: s
         assert max(invoices.values()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "has_a_commit"),
     [({"dlq": "dead"}, True), ({"exactly_once": True}, True), ({"auto_offset_reset": "latest"}, False)],
@@ -199,6 +201,7 @@ async def test_new_retries_at_the_offsets_of_lost_ones_are_not_deleted(
         await until(lambda: attempts["new"] == 2)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("is_truncated", [True, False])
 @pytest.mark.parametrize("options", ["default", "dlq", "exactly_once, dlq"])
@@ -270,6 +273,7 @@ async def test_a_new_record_does_not_inherit_the_delayed_job_of_a_lost_one(conne
         await until(lambda: "new" in reminded)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["default", "exactly_once", *in_long("dlq", "exactly_once, batch")])
 @pytest.mark.parametrize("noticed_by", ["a read", "a commit"])
 async def test_redis_loses_results_and_commits_but_no_order(

@@ -23,6 +23,8 @@ from tests.support.console import running_console
 from tests.support.servers import Server, wait_until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 RATE_NOTE = "rate=2/h of function charge holds 3 jobs back"
 RUNNING_NOTE = "max_running=1 of function export holds 1 job back"
 
@@ -54,7 +56,6 @@ def running_shop(url: str) -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
 def test_commands_name_the_limits_that_jobs_wait_for(storage: Server) -> None:
     with running_shop(storage.unix_url):
         assert states() == (4, 0, 1, 0, 0)
@@ -95,7 +96,6 @@ def list_rates() -> list[tuple[str, int]]:
     return [(limit["rate"], limit["differing_processes"]) for limit in row()["limits"]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("through_worker", [False, True])
 def test_only_limits_of_live_processes_are_shown(storage: Server, through_worker: bool) -> None:
     note = "the limit of the queue is missing or different in 1 of the processes"
@@ -178,7 +178,6 @@ def test_workers_export_them(storage: Server) -> None:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("owner", ["queue", "function"])
 async def test_waiting_for_a_limit_is_no_stall(valkey: Server, owner: str) -> None:
@@ -203,7 +202,6 @@ async def test_waiting_for_a_limit_is_no_stall(valkey: Server, owner: str) -> No
     assert queue["at_limit"] is True
 
 
-@pytest.mark.slow
 async def test_very_many_separate_jobs_that_wait_for_a_limit_are_not_retrying(valkey: Server) -> None:
     """Jobs of two functions alternate, so each is stored alone. They are more than one script may read."""
     job_count = 11_000
@@ -222,7 +220,6 @@ async def test_very_many_separate_jobs_that_wait_for_a_limit_are_not_retrying(va
     assert (backlog.waiting, backlog.running, backlog.retrying) == (job_count - 2, 1, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("owner", ["the queue", "function export"])
 def test_commands_and_the_console_name_a_limit_for_each_key(storage: Server, owner: str) -> None:
     note = f"max_running_per_key=1 of {owner} holds 3 jobs back"

@@ -36,6 +36,7 @@ async def recreated(admin: Admin, producer: Producer, read: set[bytes]) -> None:
         await admin.create_topic("orders", partitions=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", [None, "billing"])
 @pytest.mark.parametrize("reset", ["earliest", "latest", "none"])
 async def test_a_consumer_reads_all_of_the_new_topic(connection: Connection, group: str | None, reset: str) -> None:

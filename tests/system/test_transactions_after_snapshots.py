@@ -45,6 +45,7 @@ def before_request(monkeypatch: pytest.MonkeyPatch, api: str, actions: list[Call
     monkeypatch.setattr(Brokers, "ask", act_and_ask)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script_count", [*range(2, 7), *in_long(*range(7, 14))])
 async def test_a_write_that_arrives_after_the_loss_is_aborted_at_once(
     valkey: VirtualRedis, connection: Connection, script_count: int
@@ -138,6 +139,7 @@ async def test_a_long_transaction_stays_open(valkey: VirtualRedis, connection: C
     assert await read_all(connection, "orders") == ["tea"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script_count", [0, 4, 6, *in_long(1, 2, 3, 5, *range(7, 16))])
 async def test_a_member_is_not_fenced_by_a_loss_with_kafkas_protocol(
     valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, script_count: int
@@ -182,6 +184,7 @@ async def test_a_shared_id_is_still_fenced_with_kafkas_protocol(
                 transaction.send("orders", b"coffee")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script_count", [0, 4, *in_long(2, 6, 8)])
 async def test_a_repeated_transaction_hides_no_lost_commit_with_kafkas_protocol(
     valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, script_count: int
@@ -280,6 +283,7 @@ async def test_only_the_commit_is_repeated_if_its_results_are_committed_with_kaf
     assert "so it is repeated" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_remote", [False, True], ids=["redis", "kafka"])
 @pytest.mark.parametrize("topic_name", ["invoices", "dead"])
 async def test_a_retry_that_is_lost_while_it_runs_has_no_result(

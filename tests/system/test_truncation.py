@@ -9,11 +9,14 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
+import pytest
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.support.servers import Server, free_port, started, wait_until
 from tests.support.worker_process import addresses_of, running_workers
+
+pytestmark = pytest.mark.slow
 
 KEPT = [b"kept 0", b"kept 1", b"kept 2", b"kept 3", b"kept 4"]
 DOOMED = [b"doomed 5", b"doomed 6", b"doomed 7"]

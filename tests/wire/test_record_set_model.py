@@ -37,6 +37,8 @@ from tests.support.tools import need_compiled
 need_compiled(is_compiled())
 from redbroker.wire import _record_set  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 SHAPE: RecordShape = (ConsumerRecord, ("flights", 2), (9,))
 BARE: RecordShape = (Record, (), ())
 INT64_MIN = -(2**63)
@@ -340,7 +342,6 @@ def many() -> tuple[bytes, int]:
     return bytes(data), count
 
 
-@pytest.mark.slow
 def test_there_is_no_memory_leak() -> None:
     """Memory and references are counted for a whole process, and this one may have threads of other tests."""
     run_program(f"from {__name__} import check_for_leaks; check_for_leaks()")

@@ -16,6 +16,8 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import Record
 from tests.support.schemas import BY_TOPIC, ORDER, ORDER_JSON, Order, OrderMessage, http_registry
 
+pytestmark = pytest.mark.slow
+
 CONFIG = {**BY_TOPIC, "schema.id.serializer": schema_registry.header_schema_id_serializer}
 
 

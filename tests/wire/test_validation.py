@@ -24,6 +24,8 @@ from redbroker.wire.validation import FRESH_MS, check_produced, find_max_timesta
 from tests.support.errors import raises_code
 from tests.support.tools import need_compiled
 
+pytestmark = pytest.mark.slow
+
 ROOM = 1 << 20
 NOW_MS = 1_800_000_000_000
 OLD_MS = NOW_MS - 3_600_000

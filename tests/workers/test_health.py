@@ -10,6 +10,8 @@ import pytest
 from examples.processes import Process
 from tests.support.certificates import Authority
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -25,6 +25,8 @@ from tests.support.servers import Server, free_port
 from tests.support.teams import Commands, Teams
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("mechanism", ["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER"])
 def test_each_mechanism_logs_in_and_says_if_it_cannot(teams: Teams, mechanism: str) -> None:
@@ -235,7 +237,6 @@ def test_quotas_slow_a_command_down(teams: Teams, monkeypatch: pytest.MonkeyPatc
     assert len(rejected) == 2 and teams.redis.out("consume a.slow") == "x\n"
 
 
-@pytest.mark.slow
 async def test_another_worker_continues_if_one_hangs_or_is_killed(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def test_records_wait_for_a_stopped_service_where_its_login_may_read(teams: Team
         stopped.wait_for_calls(1)
 
 
+@pytest.mark.slow
 def test_retries_are_not_moved_to_a_plain_consumer(teams: Teams) -> None:
     retry_topic = prepare(teams, "clicks", "counter")
     succeed(teams.redis, "group seek plain --topic clicks --to 0 --yes")

@@ -29,6 +29,8 @@ from tests.support.servers import Server
 from tests.support.teams import running_teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 virtual_time = pytest.mark.virtual_time
 
 
@@ -125,7 +127,6 @@ async def test_nothing_is_done_if_the_dead_letters_exceed_the_budget(
     assert "orders.dlq is too large" in timeline.lines[0].outcomes[1].detail
 
 
-@pytest.mark.slow
 @virtual_time
 async def test_a_large_dead_letter_topic_is_read_from_the_time_of_the_record(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
@@ -210,7 +211,6 @@ async def test_a_stream_application_is_shown_like_a_group(valkey: Server) -> Non
     assert lines[1].outcomes[0].repair == "resend to all"
 
 
-@pytest.mark.slow
 @virtual_time
 async def test_the_states_of_unfinished_and_cancelled_jobs(valkey: Server) -> None:
     app = RedBroker(valkey.url)
@@ -309,7 +309,6 @@ async def test_a_failed_report_gives_lines_without_states(connection: Connection
     assert note.endswith("cannot be loaded: Redis is away.")
 
 
-@pytest.mark.slow
 @virtual_time
 @pytest.mark.parametrize("option", ["", "1", "[[]]", '[["orders", "0", 0, ""]]', '[["orders", 0, 0, ""], 1]'])
 async def test_a_wrong_option_of_a_report_is_refused(connection: Connection, option: str) -> None:
@@ -320,7 +319,6 @@ async def test_a_wrong_option_of_a_report_is_refused(connection: Connection, opt
         await cluster.load_report(queue_catalog.ALL_QUEUES_DELAYED, needles=option)
 
 
-@pytest.mark.slow
 def test_a_kafka_login_gets_states_within_its_permissions(tmp_path: Path) -> None:
     async def fill(url: str) -> None:
         app = build_shop(url, prefix="a.", dlq="a.orders.dlq")

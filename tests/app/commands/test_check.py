@@ -23,7 +23,7 @@ from tests.support.teams import running_teams
 from tests.support.tokens import Issuer
 from tests.support.tools import fetched
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 WAIT_S = 60
 SERVICE = """
@@ -624,7 +624,6 @@ def test_a_login_that_may_only_describe_and_read_sees_only_its_own(tmp_path: Pat
 
 
 @pytest.mark.matrix
-@pytest.mark.slow
 def test_on_apache_kafka_only_waiting_records_are_checked(services: Services, tmp_path: Path) -> None:
     kafka_jars = fetched(jars(), "Java and Maven")
     with Issuer() as issuer, ApacheKafka(kafka_jars, Authority(tmp_path), issuer) as kafka:

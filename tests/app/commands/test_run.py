@@ -19,6 +19,8 @@ from redbroker.app.commands.processes import PARENT_VARIABLE, _watch_files
 from tests.support.programs import ROOT, build_warm_command
 from tests.support.servers import Server, free_port, wait_until
 
+pytestmark = pytest.mark.slow
+
 NAMELESS_SIGNAL = signal.SIGRTMIN + 1 if sys.platform == "linux" else signal.SIGKILL
 SHOP = """
 import asyncio, gc, logging, os, time
@@ -172,7 +174,6 @@ def service(tmp_path: Path, valkey: Server) -> Iterator[Service]:
         found.end()
 
 
-@pytest.mark.slow
 def test_it_runs_some_queues_with_a_readable_log_and_only_the_libraries_of_the_sdk(service: Service) -> None:
     without = "import sys; sys.modules.update(typer=None, rich=None, structlog=None, watchfiles=None)"
     program = f"{without}; from redbroker.__main__ import main; main()"
@@ -186,7 +187,6 @@ def test_it_runs_some_queues_with_a_readable_log_and_only_the_libraries_of_the_s
     assert service.end() == 2 and "--reload needs watchfiles; fix: " in service.log
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -209,7 +209,6 @@ def test_a_wrong_line_gets_a_sentence(service: Service, line: str, error: str) -
     assert service.end() == 2 and error in service.log and "Traceback" not in service.log
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "ctrl-c", pytest.param("terminate", marks=pytest.mark.long)])
 def test_all_processes_finish_their_jobs_and_end_with_the_parent(service: Service, how: str) -> None:
     service.start("shop:app --processes 2")
@@ -225,7 +224,6 @@ def test_all_processes_finish_their_jobs_and_end_with_the_parent(service: Servic
     assert "finished slow" in service.log and "ERROR" not in service.log
 
 
-@pytest.mark.slow
 def test_a_child_has_no_thread_when_it_forks_and_still_ends_with_the_parent(service: Service) -> None:
     """On macOS, system libraries can crash in a process whose parent had a second thread at the fork."""
     service.write(SHOP + OWN_PROCESS)
@@ -237,7 +235,6 @@ def test_a_child_has_no_thread_when_it_forks_and_still_ends_with_the_parent(serv
     assert "Has stopped." in service.log
 
 
-@pytest.mark.slow
 def test_a_child_whose_import_hangs_is_reloaded_and_stopped(service: Service) -> None:
     service.write(ENDLESS_IMPORT)
     service.start("shop:app --reload")
@@ -293,7 +290,6 @@ def test_a_child_starts_again_unless_it_fails(service: Service) -> None:
     assert "[1] Has stopped." in service.log
 
 
-@pytest.mark.slow
 def test_the_second_child_takes_the_next_port_and_keeps_the_log_format_of_the_program(service: Service) -> None:
     port = free_port()
     (service.folder / "child.py").write_text(SECOND_CHILD)

@@ -103,6 +103,7 @@ def printed(service: Path) -> str:
     return subprocess.check_output(words, text=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_it_has_what_the_service_declares_and_no_password(printed: str) -> None:
     assert "hunter2" not in printed
     assert "inner" not in printed

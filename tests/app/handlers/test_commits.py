@@ -227,6 +227,7 @@ app.run()
 """
 
 
+@pytest.mark.slow
 async def test_a_record_that_kills_its_process_becomes_a_dead_letter(valkey: Server) -> None:
     async with RedBroker(valkey.url) as app:
         await app.connection.engine.topics.create("work", 1)

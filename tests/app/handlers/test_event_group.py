@@ -16,6 +16,8 @@ from pydantic import Field, create_model
 from redbroker import Avro, Context, JsonSchema, Protobuf, RedBroker, Retry
 from tests.support.repetitions import in_long
 
+pytestmark = pytest.mark.slow
+
 NAMES = "A", "B", "C", "New"
 """All have the same fields. Only the producer knows the last one."""
 LITERAL: Any = Literal
@@ -60,14 +62,12 @@ def model(events: list[tuple[str, Any]], taken: set[str]) -> tuple[Any, ...]:
     return calls, results, damaged + dead, len(events) - len(ours) - len(damaged)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", CLASSES)
 def test_each_type_of_event_with_each_failure(form: str) -> None:
     events = [(name, fails) for fails in (0, 1, 2, "damaged") for name in NAMES]
     compare_with_model(form, events, taken={"A", "B"}, once=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["dataclass", *in_long(*sorted(CLASSES.keys() - {"dataclass"}))])
 @settings(max_examples=8, deadline=None)
 @given(st.lists(EVENTS, max_size=20), st.sets(st.sampled_from(NAMES[:3]), min_size=1), st.booleans())

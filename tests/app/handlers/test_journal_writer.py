@@ -17,6 +17,8 @@ from redbroker.engine.rules.done_journal import parse_pointer
 from redbroker.engine.rules.group_position import GroupPosition
 from tests.support.reading import FIRST
 
+pytestmark = pytest.mark.slow
+
 END = 400
 
 

@@ -115,6 +115,7 @@ async def test_records_that_wait_for_their_batch_are_not_committed(connection: C
     assert await committed(connection) == 3
 
 
+@pytest.mark.slow
 async def test_rebalances_lose_and_double_no_results(valkey: Server) -> None:
     seen = Counter[str]()
     sent = 0

@@ -63,6 +63,7 @@ async def test_no_record_begins_after_one_whose_result_is_rejected(valkey: Serve
     assert b"c" not in seen and [*(await committed(connection, "g")).values()] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [False, True])
 @pytest.mark.parametrize("gather_s", [600, 0.005])
 async def test_results_are_gathered_until_a_handler_waits_or_the_time_is_over(

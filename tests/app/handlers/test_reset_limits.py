@@ -19,7 +19,7 @@ from tests.support.reading import FIRST, append, committed, orders, reader, valu
 from tests.support.waiting import until
 from tests.support.waiting_records import UNTIL_FIXED, History
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SETTLE_S = 8
 

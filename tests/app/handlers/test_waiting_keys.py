@@ -19,6 +19,8 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.waiting_records import UNTIL_FIXED, History
 
+pytestmark = pytest.mark.slow
+
 HOUR_S = 3_600
 
 

@@ -13,6 +13,8 @@ from tests.support.programs import build_warm_command
 from tests.support.servers import Server, wait_until
 from tests.support.teams import running_teams
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 60
 NOTICE = "no functions for these queues, so it does not run their jobs: prices."
 SERVICE = """

@@ -29,6 +29,8 @@ from tests.support.servers import Server, free_port, wait_until
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -286,12 +288,10 @@ socket.create_server(("127.0.0.1", port)).close()
 """
 
 
-@pytest.mark.slow
 def test_a_child_process_does_not_keep_the_port(valkey: Server) -> None:
     run_program(FORKS, valkey.url, str(free_port()), python=WARM)
 
 
-@pytest.mark.slow
 def test_an_app_whose_state_fills_redis_is_alive_but_not_ready_until_it_has_room(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -358,7 +358,6 @@ def test_a_loopback_port_accepts_the_name_on_which_it_listens(monkeypatch: pytes
     assert statuses == [200, 403]
 
 
-@pytest.mark.slow
 async def test_a_handler_that_waits_for_a_full_redis_keeps_its_process_alive() -> None:
     with Server() as redis:
         app = RedBroker(redis.url)

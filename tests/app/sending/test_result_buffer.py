@@ -220,6 +220,7 @@ async def load_state(app: RedBroker, job_id: str) -> str | None:
     return None if status is None else status.state
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("sends", ["alone", "in blocks", "for the batch"])
 async def test_the_jobs_of_a_record_with_a_rejected_job_have_no_status(url: str, sends: str) -> None:

@@ -216,6 +216,7 @@ def nest_twice(leaf: Any, depth: int) -> Any:
     return leaf
 
 
+@pytest.mark.slow
 def test_huge_types_end_quickly() -> None:
     started = time.process_time()
     assert compare_types(nest_twice(int, 40), nest_twice(float, 40)).verdict == "safe"

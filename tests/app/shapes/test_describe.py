@@ -14,6 +14,8 @@ from redbroker.app.shapes.compare import Comparison, compare
 from redbroker.app.shapes.describe import describe_arguments
 from redbroker.features.jobs.app.signature import Signature, UnknownCall
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Size:

@@ -18,6 +18,8 @@ from hypothesis import strategies as st
 
 from tests.app.shapes.referee import judge
 
+pytestmark = pytest.mark.slow
+
 LIBRARIES = ("dataclass", "pydantic", "msgspec")
 NAMES = ("a", "b", "c", "d")
 TEXTS = st.text("ab1 ", max_size=4) | st.text(max_size=3)

@@ -13,6 +13,8 @@ from tests.support.tiered import TIERED, copy, tiered_engine
 from tests.support.tiered import put as put_many
 from tests.support.worker import DirectWorker, a_batch, only
 
+pytestmark = pytest.mark.slow
+
 Topic = API.request.struct("topics")
 Partition = API.request.struct("topics.partitions")
 START_MS = 1_700_000_000_000

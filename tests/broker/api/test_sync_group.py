@@ -10,6 +10,8 @@ from tests.support.memberships import Membership, joined
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
 
 async def two_that_joined(workers: list[DirectWorker]) -> tuple[Membership, Membership]:
     """Return the leader and another member of a group that waits for its assignment."""

@@ -1,5 +1,7 @@
 """WriteTxnMarkers ends a transaction in some partitions, whatever its coordinator knows."""
 
+import pytest
+
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import write_txn_markers
 from redbroker.broker.authorizer import Authorizer
@@ -8,6 +10,8 @@ from redbroker.security.permissions import Permission
 from tests.support.requests import error_codes
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
+
+pytestmark = pytest.mark.slow
 
 API = write_txn_markers.API
 UNKNOWN = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION

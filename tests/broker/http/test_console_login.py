@@ -72,6 +72,7 @@ def test_an_update_opens_the_console_only_where_kafka_is_open(listeners: list[st
     assert choose_console_mode(settings.model_copy(update={"console": "write"})) == "write"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("listener", "http", "status"),
     [

@@ -17,6 +17,8 @@ from tests.engine.groups.test_lag import write
 from tests.support.gates import Gate
 from tests.support.worker import DirectWorker, only
 
+pytestmark = pytest.mark.slow
+
 GROUP = "search"
 FIRST = TopicPartition("orders", 0)
 

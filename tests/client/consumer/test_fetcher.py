@@ -202,6 +202,7 @@ async def test_a_failed_truncation_check_is_repeated(
         assert await values(consumer, 3) == [b"e", b"f", b"g"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", quick_and_long(1.5, 5))
 async def test_consumers_read_the_whole_log_despite_truncations(connection: Connection, seconds: float) -> None:
     """Consumers poll one or many records, pause and are slow, while logs are truncated or get new leader epochs."""

@@ -106,6 +106,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 async def test_the_session_of_a_killed_process_expires_without_workers(valkey: Server) -> None:
     async with Connection(valkey.unix_url) as connection:  # its members have a session timeout of 45 s
         await orders(connection, partitions=4)

@@ -207,6 +207,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", quick_and_long(1_000, 3_000))
 async def test_every_record_has_one_result_though_processes_are_killed(valkey: Server, count: int) -> None:
     command = [*WARM, "-c", MEMBER, valkey.unix_url]

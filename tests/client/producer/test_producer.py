@@ -335,6 +335,7 @@ def fail_over(cluster: Any, slot: int) -> None:
     cluster.heal()
 
 
+@pytest.mark.slow
 async def test_after_a_failover_each_record_is_stored_once(cluster: Any) -> None:
 
     async with Producer(cluster.url, batch_bytes=2_000, num_partitions=3, storage_timeout_ms=1_000) as producer:

@@ -16,7 +16,7 @@ from tests.support.repetitions import long_seeds, quick_and_long
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 LIMIT = 2_000
 TOO_LARGE = 3_000
@@ -56,7 +56,6 @@ def draw_sizes(seed: int, count: int) -> list[int]:
     return [*draws.choices([1, 400, 1_500, TOO_LARGE], weights=[8, 4, 2, 2], k=count - 2), TOO_LARGE, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seeds", quick_and_long(range(4), long_seeds(0, 40)))
 async def test_each_record_is_stored_once_and_in_order_unless_it_is_rejected_alone(
     connection: Connection, seeds: range
@@ -141,7 +140,6 @@ async def get_committed_offset(connection: Connection) -> int:
     return (await connection.engine.offsets.fetch("billing", [first]))[first].offset
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [False, True])
 @pytest.mark.parametrize(
     "options",
@@ -225,7 +223,6 @@ def build_job_service(connection: Connection, fault: str, jobs_run: list[bytes],
     return app
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", REJECTED_JOBS)
 @pytest.mark.parametrize("options", [{}, {"batch": 4}, {"retry": Retry(attempts=2, backoff_s=0.1)}], ids=str)
 async def test_a_rejected_job_fails_only_its_own_record(

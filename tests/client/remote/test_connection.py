@@ -67,6 +67,7 @@ def test_a_command_refuses_an_outdated_worker_at_its_first_attempt(address: str,
     assert len(channels) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys", [OLDEST_KEYS, [*OLDEST_KEYS, 21_500], KAFKA_KEYS], ids=["oldest worker", "later worker", "Apache Kafka"]
 )

@@ -13,6 +13,8 @@ from tests.support.reading import values
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["like kafka", pytest.param("kafka", marks=pytest.mark.matrix)])
 def url(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:

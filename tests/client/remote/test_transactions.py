@@ -52,6 +52,7 @@ async def stored(url: str, topic: str) -> list[bytes]:
     return [each[3] for each in read_all(int(url.rpartition(":")[2]), topic).records[topic, 0][:-1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", quick_and_long(25, 60))
 async def test_each_record_has_one_result_in_order(url: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     app = RedBroker(url)
@@ -96,6 +97,7 @@ async def test_a_commit_without_a_response_is_settled_before_the_next_transactio
     assert await stored(url, topic) == [b"1", b"2"]
 
 
+@pytest.mark.slow
 async def test_a_commit_that_arrives_after_the_time_out_is_aborted(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = uuid4().hex
     async with Producer(url, transaction_timeout_ms=2_000) as producer:
@@ -110,6 +112,7 @@ async def test_a_commit_that_arrives_after_the_time_out_is_aborted(url: str, mon
     assert await stored(url, topic) == [b"0", b"last", b"2"]
 
 
+@pytest.mark.slow
 async def test_a_fenced_producer_does_not_deny_a_commit_whose_response_was_lost(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

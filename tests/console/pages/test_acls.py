@@ -14,6 +14,8 @@ from tests.support.command import command
 from tests.support.console import Site
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def site(valkey: Server) -> Iterator[Site]:

@@ -8,6 +8,8 @@ from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
 PAGE = "/dead-letters/orders.dlq"
 
 

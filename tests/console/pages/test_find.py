@@ -33,6 +33,7 @@ def test_names_that_begin_with_the_text_come_first() -> None:
     assert select_containing("orders", ["a-orders", "orders", "orders.dlq"])[0] == "orders"
 
 
+@pytest.mark.slow
 def test_the_only_match_is_a_redirect(site: Site) -> None:
     site.run(fill)
     browser = TextBrowser(site, "/find?name=a%26b")

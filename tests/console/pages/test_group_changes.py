@@ -23,6 +23,8 @@ from tests.support.console import Site, allow, as_alice
 from tests.support.members import Member
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 async def fill(connection: Connection) -> None:
     """Create 20 messages in each of two partitions of `orders`; `billing` has read 8 and 12 of them."""
@@ -78,7 +80,6 @@ MOVES = [
 """Moves one after another: the choice, the preview, and the new offsets."""
 
 
-@pytest.mark.slow
 def test_what_the_preview_shows_is_committed(site: Site) -> None:
     for chosen, sentence, offsets in MOVES:
         path = f"/group/seek?name=billing&{chosen}"

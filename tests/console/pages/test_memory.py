@@ -3,10 +3,14 @@
 import asyncio
 import re
 
+import pytest
+
 from redbroker.admin.wording import format_size
 from tests.admin.reports.test_memory import fill, real
 from tests.console.users import Person, acl, store, text_of, with_acls
 from tests.support.servers import Server
+
+pytestmark = pytest.mark.slow
 
 
 def test_each_user_sees_the_memory_of_what_they_may_describe(valkey: Server) -> None:

@@ -104,6 +104,7 @@ ODD_VALUES = [
 """A value, and what it shows in the column `a`. One that has no fields shows itself."""
 
 
+@pytest.mark.slow
 def test_values_of_all_kinds_have_a_cell_and_open(site: Site) -> None:
     send(site, [value for value, _ in ODD_VALUES])
     expected = {offset: [cell, ""] for offset, (_, cell) in enumerate(ODD_VALUES)}

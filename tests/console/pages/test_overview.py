@@ -40,6 +40,8 @@ from tests.support.truncation import save_log, truncate_log
 from tests.support.waiting import ATTEMPTS, at_best_within, until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
 KEYS = MetaKeys("rb")
 
 
@@ -249,7 +251,6 @@ def test_the_checks_of_doctor_appear_with_the_command_that_fixes_them(site: Site
     assert "The checks still run" not in site.text("/")
 
 
-@pytest.mark.slow
 def test_the_first_steps_on_the_page_run(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     steps = dict(re.findall(r'<pre id="first-(\w+)">(.*?)</pre>', html.unescape(site.get("/").text), re.S))
     export, pipeline, consume = steps["topic"].splitlines()

@@ -16,6 +16,8 @@ from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def planted(monkeypatch: pytest.MonkeyPatch) -> list[Problem]:
@@ -127,7 +129,6 @@ def test_a_dismissal_needs_alter_on_the_cluster_and_a_visible_problem(guarded: S
     wait_until(lambda: as_alice(guarded, "POST", path, form).headers.get("location") == "/")
 
 
-@pytest.mark.slow
 def test_unfolded_problems_stay_open_and_their_buttons_are_renewed(
     site: Site, tab: Any, planted: list[Problem]
 ) -> None:

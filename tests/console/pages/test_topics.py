@@ -15,6 +15,8 @@ from tests.support.console import Site
 from tests.support.servers import wait_until
 from tests.support.tiered import LOCAL_NOTHING, copy, put, tiered_engine
 
+pytestmark = pytest.mark.slow
+
 
 async def fill(connection: Connection) -> None:
     """Ten messages in each of the two partitions of `orders`, and some other topics."""

@@ -2,8 +2,12 @@
 
 import re
 
+import pytest
+
 from redbroker import Connection, Producer
 from tests.support.console import Site
+
+pytestmark = pytest.mark.slow
 
 VALUES = [
     b'{"id": 42, "customer": {"city": "Berlin", "vip": true}, "note": null}',

@@ -133,6 +133,7 @@ def test_jobs_that_run_or_wait_on_purpose_are_not_due(is_overdue: bool, is_pause
     assert (lag.due, lag.due_s, lag.not_due) == expected
 
 
+@pytest.mark.slow
 async def test_one_due_retry_does_not_make_the_others_due(engine: Engine, valkey: Server) -> None:
     app = RedBroker(valkey.url, group_initial_rebalance_delay_ms=0)
     failed = []

@@ -41,6 +41,7 @@ async def repair(connection: Connection, offset: int) -> None:
     await rerun(cluster, connection, plan)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("loss", ["delete group", "delete offsets", "expire"])
 async def test_a_group_without_offsets_runs_only_the_repairs_that_wait(valkey: Server, loss: str) -> None:
@@ -65,6 +66,7 @@ async def test_a_group_without_offsets_runs_only_the_repairs_that_wait(valkey: S
     assert await serve(valkey.url) == ["milk", "milk", "tea"]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("retention_ms", "kept_count"), [(60_000, 0), (3_600_000, 1), (-1, 1)])
 async def test_a_finished_repair_stays_as_long_as_its_original_can(

@@ -38,6 +38,7 @@ async def list_due(engine: Engine, group: str) -> list[int]:
     return [value_or_raise(lag).due for lag in value_or_raise(group_lag).partitions.values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 async def test_two_consumers_on_one_host_are_distinguished(valkey: Server, engine: Engine, protocol: str) -> None:
     with running_workers(valkey.url) as workers, ExitStack() as stack:
@@ -63,6 +64,7 @@ async def test_two_consumers_on_one_host_are_distinguished(valkey: Server, engin
         assert (lag.seconds, lag.due_s) == pytest.approx((86_400, 600), abs=150)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("commits", "arrivals", "expected"), [(True, 7, [7]), (True, 0, []), (False, 7, [])])
 async def test_records_between_two_consumers_that_begin_at_the_end_are_listed(
     valkey: Server, engine: Engine, commits: bool, arrivals: int, expected: list[int]

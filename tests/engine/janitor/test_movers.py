@@ -67,6 +67,7 @@ async def test_an_earlier_event_wakes_the_mover_and_is_never_early(engine: Engin
     await at_best_within(0.1, measure_worst_lateness_s)
 
 
+@pytest.mark.slow
 async def test_several_movers_append_each_event_once_and_in_order_although_connections_break(
     valkey: Server, engine: Engine, second_engine: Engine, topic: Topic
 ) -> None:
@@ -187,6 +188,7 @@ async def test_other_traffic_goes_on_while_100_000_events_are_due(engine: Engine
     await at_best_within(0.2, measure_slowest_append_s)
 
 
+@pytest.mark.slow
 async def test_events_need_the_replicas_and_a_failing_mover_is_a_trouble(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

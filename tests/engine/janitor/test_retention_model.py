@@ -63,6 +63,7 @@ def count_expired(ages_from_ms: list[int], cutoff_ms: float) -> int:
     return next((index for index, time_ms in enumerate(ages_from_ms) if time_ms >= cutoff_ms), len(ages_from_ms))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_no_batch_goes_early_and_none_stays_much_longer(engine: Engine, clock: Clock, seed: int) -> None:
     random = Random(seed)
@@ -86,6 +87,7 @@ async def test_no_batch_goes_early_and_none_stays_much_longer(engine: Engine, cl
     assert await trim(engine, topic) == len(ages_from_ms)
 
 
+@pytest.mark.slow
 async def test_a_retention_that_is_shortened_later_applies_soon(engine: Engine, clock: Clock) -> None:
     topic = await engine.topics.create("t")
     for _ in range(7 * 24 * 4):

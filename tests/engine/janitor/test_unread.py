@@ -26,6 +26,8 @@ from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 from tests.support.unread import HOUR, commit, fall_behind, join, put
 
+pytestmark = pytest.mark.slow
+
 on_redis = pytest.mark.parametrize("engine", ["valkey"], indirect=True)
 
 

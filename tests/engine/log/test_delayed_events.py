@@ -148,6 +148,7 @@ async def test_outcomes_outlast_markers_that_do_not_note_them_and_trims(
     assert await list_stored(engine, topic) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["valkey"], indirect=True)
 @pytest.mark.parametrize("outcome", ["commit", "abort"])
 async def test_events_with_a_forgotten_outcome_are_kept_until_an_operator_decides(

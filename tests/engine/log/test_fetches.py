@@ -71,6 +71,7 @@ async def reader(storage: RedisStorage, topic: Topic) -> AsyncIterator[Reader]:
         yield reader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_count", quick_and_long(150, 3_000))
 @pytest.mark.parametrize("committed", [False, True])
 async def test_each_result_is_that_of_a_read_from_redis(

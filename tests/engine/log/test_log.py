@@ -581,6 +581,7 @@ async def test_a_reader_at_the_end_sends_no_request_and_misses_no_record(topic: 
         assert quiet > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["valkey", *in_long("redis7")])
 @pytest.mark.parametrize(
     "sizes", [[(20, 5_000), (20_000, 200)], [(20_000, 200), (20, 5_000)], [(3_000, 11_000), (900_000, 30)]]

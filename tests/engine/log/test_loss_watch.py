@@ -38,6 +38,7 @@ def count_by_offset(losses: list[Loss]) -> dict[int, int]:
     return {loss.offset: loss.records for loss in losses}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_the_report_has_what_a_list_of_records_has_lost(valkey: Server, seed: int) -> None:
     draw = random.Random(seed)

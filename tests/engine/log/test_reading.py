@@ -314,6 +314,7 @@ async def a_scenario(url: str, dice: random.Random) -> AsyncIterator[Scenario]:
         await each.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "seconds"), [(1, 1.0), *in_long((1, 3.5), (2, 3.5))])
 async def test_readers_get_exactly_the_batches_of_the_log(
     valkey: Any, seed: int, seconds: float, monkeypatch: pytest.MonkeyPatch

@@ -26,6 +26,8 @@ from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.repetitions import quick_and_long
 from tests.support.truncation import start_epoch
 
+pytestmark = pytest.mark.slow
+
 STEPS = ["write"] * 5 + ["commit", "abort", "abort", "produce", "compact", "read", "read", "trim", "start_epoch"]
 SHARES = [0, 0, 0, 0.1, 0.3, 0.6, 1]
 

@@ -109,6 +109,7 @@ async def test_another_process_can_cancel_a_job_as_soon_as_it_is_sent(
         assert await QueueChanges(operator, "mails").cancel("mails:0:0") == "done"
 
 
+@pytest.mark.slow
 async def test_a_replica_stays_in_sync_when_a_new_second_begins(log: Log, topic: Topic) -> None:
     """Redis then reports a lag of -1 for a moment. Two seconds of continuous appends are enough to hit it."""
     end = time.monotonic() + 2.2
@@ -161,6 +162,7 @@ async def test_a_new_min_insync_replicas_applies_at_once(topic: Topic, master: S
         assert (await get(log, Read(topic, 0, 0, 1 << 20))).high_watermark == 1
 
 
+@pytest.mark.slow
 async def test_records_that_a_paused_replica_lacks_are_not_read(topic: Topic, master: Server, replica: Server) -> None:
     async with log_at(master, copies=2) as log, log_at(master, copies=2) as other:
         assert isinstance(await put(log, topic, 3, acks=-1), Appended)
@@ -221,6 +223,7 @@ async def test_reads_work_if_redis_is_full(topic: Topic, master: Server) -> None
             assert (await followed(other, Read(topic, 0, 0, 1 << 20))).high_watermark == 2
 
 
+@pytest.mark.slow
 async def test_appends_are_rejected_soon_after_a_replica_pauses_and_work_when_it_is_back(
     log: Log, topic: Topic, master: Server, replica: Server
 ) -> None:
@@ -485,6 +488,7 @@ async def test_a_high_watermark_that_a_failover_has_lost_is_stored_again(
         await until_stored(master, topic, 3)
 
 
+@pytest.mark.slow
 async def test_a_high_watermark_is_stored_on_the_next_master_if_the_first_one_fails(topic: Topic) -> None:
     with a_sentinel() as sentinels:
         async with log_at(sentinels, copies=2) as log:

@@ -25,6 +25,8 @@ from tests.support.service import Service, a_service
 from tests.support.storages import opened
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TOPIC = a_topic(partitions=1)
 STATE = "rb:{orders:0}:state"
 
@@ -214,7 +216,6 @@ async def test_a_full_service_rejects_records_but_serves_reads_and_markers(servi
         assert (await get(log, TOPIC, 0)).last_stable_offset == 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "settings", "reason"),
     [

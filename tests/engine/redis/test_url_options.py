@@ -26,6 +26,8 @@ from tests.support.certificates import Authority
 from tests.support.clusters import TlsServer
 from tests.support.storages import opened
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def logged(caplog: pytest.LogCaptureFixture) -> None:

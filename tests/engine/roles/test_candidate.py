@@ -22,6 +22,8 @@ from redbroker.features.jobs.storage.redis_store import RedisStore
 from redbroker.settings.config import Settings
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 EXPIRING = {"retention.ms": "1"}
 LIMITED = {"retention.bytes": "1"}
 COMPACTED = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1"}
@@ -316,7 +318,6 @@ async def test_a_lease_from_before_the_clock_was_set_back_stops_nothing(fleet: F
     assert await fleet.find_callers("retain", 20) == [sender]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("meta_keys", ["~rb:{meta}:*", "~rb:{meta}:[^m]* ~rb:{meta}:mi*"])
 async def test_redis_users_that_may_only_use_their_own_topics_each_trim_them(fleet: Fleet, meta_keys: str) -> None:
     teams = {}
@@ -336,7 +337,6 @@ async def test_redis_users_that_may_only_use_their_own_topics_each_trim_them(fle
             fleet.server.command("ACL", "DELUSER", team)
 
 
-@pytest.mark.slow
 async def test_a_sender_that_finds_redis_full_does_not_wait_for_the_lease_of_a_dead_one(fleet: Fleet) -> None:
     settings = {"compaction_check_ms": 50, "janitor_lease_ms": 600_000}
     dead = await fleet.start(**settings)

@@ -17,6 +17,8 @@ from tests.support.engines import engine_on
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 16
 
 

@@ -19,6 +19,8 @@ from redbroker.engine.rules.assignors import (
 from tests.support.repetitions import quick_examples
 from tests.support.subsets import subsets
 
+pytestmark = pytest.mark.slow
+
 TOPICS = ("a", "b", "c", "d")
 
 counts = st.dictionaries(st.sampled_from(TOPICS), st.integers(1, 12), min_size=1)

@@ -2,10 +2,13 @@
 
 import itertools
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.engine.rules.presence import CREDIT_S_MAX, GRACE_S, Sighting, Suspects, observe
+
+pytestmark = pytest.mark.slow
 
 FAILED = Sighting()
 ABSENT = Sighting(is_present=True, era="1", absent_ids=("a",))

@@ -237,6 +237,7 @@ class AnyOrder(RuleBasedStateMachine):
             assert {topic for topic, _ in each.assigned} <= story.group.subscribed_ids(each)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("examples", quick_and_long(15, 60))
 def test_the_invariants_hold_for_any_order_of_events(examples: int) -> None:
     run_state_machine_as_test(AnyOrder, settings=hypothesis_settings(max_examples=examples, stateful_step_count=30))

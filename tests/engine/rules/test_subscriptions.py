@@ -52,6 +52,7 @@ def test_an_invalid_pattern_is_rejected_with_an_explanation(pattern: str, capfd:
     assert "Error parsing" not in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["(a+)+$b", "(a|aa)+b", "(.*)*(.*)*(.*)*b", "((a{0,50}){0,10})b"])
 def test_malicious_patterns_take_linear_time(pattern: str) -> None:
     began = time.process_time()

@@ -345,6 +345,7 @@ def test_only_an_ongoing_transaction_that_is_newer_than_the_stored_one_is_lost()
     assert not is_lost(known, known._replace(state="Later", number=0))
 
 
+@pytest.mark.slow
 def test_the_abort_of_a_lost_transaction_replaces_only_an_ended_one_of_its_epoch() -> None:
     lost = Transaction(ProducerEpoch(1, 0), 60_000, ONGOING, number=7, partitions=TWO, committed=(6, 5))
     stored = Transaction(lost.producer, 60_000, COMPLETE_COMMIT, number=5, committed=(5,))

@@ -309,6 +309,7 @@ def test_every_transaction_has_one_outcome(protocol: int, outcomes: tuple[bool, 
     assert explore(begin(protocol, outcomes, faults)) > 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_producer_gets_a_new_id_after_the_last_epoch(protocol: int) -> None:
     assert explore(begin(protocol, (False, True), 1, EPOCH_MAX)) > 1000

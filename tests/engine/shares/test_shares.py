@@ -130,6 +130,7 @@ async def predict_call(
     return sorted(failed_indexes), after
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead_letters", [False, True], ids=["finish", "copy"])
 @pytest.mark.parametrize("strict", [False, True], ids=["jobs", "kafka"])
 async def test_an_acknowledgement_changes_exactly_the_records_that_its_member_holds(

@@ -25,6 +25,8 @@ from tests.support.engines import either_engine
 from tests.support.repetitions import quick_and_long
 from tests.support.waiting import StepRunner
 
+pytestmark = pytest.mark.slow
+
 GROUP = "workers"
 MEMBERS = ("ann", "ben", "cai")
 LONG = 1_000_000

@@ -14,6 +14,8 @@ from tests.support.relays import Service
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "Zq7xK9Wv2Jh"
 REFUSALS = [("crowded", "too many connections for role"), ("other", "password authentication failed for user")]
 

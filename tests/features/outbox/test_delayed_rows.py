@@ -21,6 +21,8 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
 
+pytestmark = pytest.mark.slow
+
 both_databases = pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 LIST_ROWS = "SELECT id FROM redbroker_outbox"
 

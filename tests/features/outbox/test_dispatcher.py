@@ -46,6 +46,7 @@ def count_held_rows(service: Service) -> int:
     return sum(len(key.rows) for key in runner._dispatcher._busy_keys.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 @pytest.mark.parametrize("key_count", [1, 2_100], ids=["one key", "many keys"])
 async def test_sends_that_hang_delay_no_other_topic_and_fill_no_memory(
@@ -124,6 +125,7 @@ async def test_the_stored_rows_of_a_busy_key_are_deleted_together_at_a_limit(
     assert watch.stored == ["ann:1", "ann:2", "ann:3"]
 
 
+@pytest.mark.slow
 async def test_rows_behind_a_rejected_one_are_read_only_after_a_count(
     valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,6 +152,7 @@ def group_by_key(values: list[str]) -> dict[str, list[str]]:
     return groups
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 @pytest.mark.parametrize("seed", seeds(quick=1, total=10))
 async def test_the_first_copies_of_each_key_are_in_order_with_two_relays(

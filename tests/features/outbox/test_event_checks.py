@@ -9,6 +9,8 @@ import sqlalchemy as sa
 from redbroker import Avro, DeliveryError, RedBroker
 from tests.support.outbox_service import column
 
+pytestmark = pytest.mark.slow
+
 LIMIT_BYTES = 400
 CONFIGS = {"max.message.bytes": LIMIT_BYTES, "cleanup.policy": "compact"}
 

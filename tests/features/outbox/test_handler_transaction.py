@@ -27,6 +27,7 @@ DRIVERS = ["psycopg", "asyncpg", "pg8000", "pysqlite", "aiosqlite"]
 sqlite = pytest.mark.parametrize("driver", ["pysqlite"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("keep_order", [False, True])
 async def test_each_event_has_all_its_effects_once_or_none(database: Any, engine: sa.Engine, keep_order: bool) -> None:
@@ -81,6 +82,7 @@ async def test_each_event_has_all_its_effects_once_or_none(database: Any, engine
     assert health["skipped"] == 0  # an alert reports these records as undecodable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine: sa.Engine) -> None:
     app = RedBroker()
@@ -116,6 +118,7 @@ async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine:
         assert await t.sent(sent) == column(engine, INVOICES) == [0, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 async def test_sends_are_rows_among_the_handlers_own(database: Any, engine: sa.Engine) -> None:
     """Each number is sent and inserted, so the table says which ones must arrive, and in which order."""
@@ -174,6 +177,7 @@ async def test_a_failure_beside_running_sends_takes_them_back(database: Any) -> 
         assert await t.sent(sent) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 async def test_a_commit_of_the_connection_is_refused(database: Any, engine: sa.Engine) -> None:
     app = RedBroker()
@@ -281,6 +285,7 @@ with app.test() as t:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 def test_with_django(url: sa.URL, engine: sa.Engine) -> None:
     command = [sys.executable, "-c", DJANGO_SERVICE, json.dumps(django_database(url))]
@@ -328,6 +333,7 @@ def catch_error(ctx: Context, inbox: Any) -> None:
         ctx.db.execute(sa.text("SELECT 1 / 0"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
@@ -355,6 +361,7 @@ async def test_a_mistake_fails_the_record(engine: sa.Engine, mistake: Callable[.
     assert column(engine, INVOICES) == column(engine, "SELECT id FROM redbroker_inbox") == []
 
 
+@pytest.mark.slow
 @sqlite
 @pytest.mark.parametrize(
     ("mistake", "message"),
@@ -399,6 +406,7 @@ async def test_a_send_in_the_last_flush_is_part_of_the_transaction(database: Any
     assert "outbox-id" in dict(record.headers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
 @pytest.mark.parametrize("use", ["assign", "savepoint", "earlier statement"])
 async def test_using_the_session_during_a_send_fails_the_record(database: Any, engine: sa.Engine, use: str) -> None:

@@ -41,6 +41,7 @@ async def run_old_version(storage: str, engine: sa.Engine) -> AsyncIterator[RedB
         yield app
 
 
+@pytest.mark.slow
 @both_databases
 async def test_a_relay_sends_to_topics_and_queues_that_it_does_not_declare(valkey: Server, engine: sa.Engine) -> None:
     new = RedBroker(valkey.url)
@@ -66,6 +67,7 @@ async def test_a_relay_creates_no_topic_that_it_does_not_declare(valkey: Server,
         assert await host_of(old).declared.sender.engine.topics.find("refunds") is None
 
 
+@pytest.mark.slow
 @both_databases
 async def test_a_standby_sends_the_rows_that_need_its_declarations(valkey: Server, engine: sa.Engine) -> None:
     new = RedBroker(valkey.url, schema_registry_url="mock://handover")

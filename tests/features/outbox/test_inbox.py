@@ -188,6 +188,7 @@ async def run_dlq(server: Server, *arguments: str) -> None:
     assert result.code == 0, result.err
 
 
+@pytest.mark.slow
 async def test_a_resent_record_is_its_original_until_it_is_corrected(
     engine: sa.Engine, valkey: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -283,6 +284,7 @@ async def test_the_option_inbox_skips_a_resent_record_without_a_warning(
     assert count_warnings(caplog, "is_new") == 0
 
 
+@pytest.mark.slow
 async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -> None:
     app = RedBroker(valkey.unix_url)
     inbox = app.inbox(engine)
@@ -307,6 +309,7 @@ async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -
     assert answers == [(True, []), (False, []), (False, [])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 @pytest.mark.parametrize("has_savepoint", [False, True])
 async def test_a_failed_record_of_a_batch_is_retried_with_a_savepoint_and_reported_without(
@@ -366,6 +369,7 @@ async def test_the_dead_letter_of_a_second_group_is_handled_or_reported(
     assert (len(tickets), warning_count) == ((1, 1) if is_topic_shared else (2, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "aiosqlite"])
 @pytest.mark.usefixtures("engine")
 @pytest.mark.parametrize("replay", [None, "tax-fix"])
@@ -509,6 +513,7 @@ async def test_a_row_that_is_renewed_during_its_deletion_stays(valkey: Server, e
     assert column(engine, "SELECT id FROM redbroker_inbox") == ["renewed"]
 
 
+@pytest.mark.slow
 async def test_only_is_new_uses_the_inbox_of_a_tenant_and_both_expire(valkey: Server, engine: sa.Engine) -> None:
     create_tables(engine, "public", "acme")
     app = RedBroker(valkey.url)

@@ -19,6 +19,8 @@ from redbroker.features.outbox.libpq import GREEN_THREAD_MODULES, can_use_libpq
 from redbroker.features.outbox.transaction_guard import begin_with_sentinel, can_begin_with_sentinel, remove_sentinel
 from tests.support.outbox_service import column, django_database
 
+pytestmark = pytest.mark.slow
+
 INSERT = sa.text("INSERT INTO invoices (number) VALUES (1)")
 INSERT_ROW = "INSERT INTO redbroker_inbox VALUES (?, ?)"
 

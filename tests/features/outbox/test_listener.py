@@ -25,6 +25,8 @@ from tests.support.servers import Server
 from tests.support.tools import missing, need
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
 SLEEPERS = (
     f"SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND database = {THIS_DATABASE}"

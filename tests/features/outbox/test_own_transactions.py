@@ -18,6 +18,8 @@ from tests.support.outbox_service import column
 from tests.support.postgres import Postgres
 from tests.support.tools import need
 
+pytestmark = pytest.mark.slow
+
 LOCK = "INSERT INTO redbroker_relay VALUES ('relay', ?, 0) ON CONFLICT (id) DO UPDATE SET owner = excluded.owner"
 SETTINGS = "SELECT current_setting('transaction_isolation'), current_setting('idle_in_transaction_session_timeout')"
 COUNT = "SELECT count(*) FROM redbroker_outbox"

@@ -350,6 +350,7 @@ async def test_the_tests_of_a_suite_share_a_table(in_test: Process, redbroker_ur
     assert column(engine, "SELECT id FROM redbroker_relay") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["pysqlite", "psycopg"])
 @pytest.mark.parametrize("has_cluster", [False, True])
 async def test_a_test_takes_neither_the_table_nor_the_rows_of_a_service(

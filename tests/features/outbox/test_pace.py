@@ -11,6 +11,7 @@ from tests.features.outbox.virtual_table import VirtualTable
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("poll", "rate", "cpu_share", "late_s"),
     [("auto", 400, 1, 0.12), ("auto", 400, 0.55, 0.03), ("auto", 80, 1, 0.03), ("20ms", 400, 1, 0.03)],

@@ -67,6 +67,7 @@ def check_invoices(engine: sa.Engine, last: int) -> None:
     assert sorted(invoices, key=lambda n: n % KEYS) == sorted(orders, key=lambda n: n % KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("library", "driver", "step"), KILLS)
 def test_each_event_has_one_effect_after_a_kill(
     valkey: Server, url: sa.URL, engine: sa.Engine, library: str, step: str
@@ -77,6 +78,7 @@ def test_each_event_has_one_effect_after_a_kill(
         check_invoices(engine, 105)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("driver", "step"),
     [
@@ -141,6 +143,7 @@ async def test_a_row_is_sent_that_commits_after_later_ones(valkey: Server, engin
         await until(lambda: shop.seen == ["b1", "a1"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg2", "pysqlite"])
 async def test_a_rejected_row_stays_and_delays_only_its_key(
     valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture

@@ -23,6 +23,8 @@ from tests.support.servers import Server
 from tests.support.tools import need
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 DJANGO_SERVICE = """
     import time
     from redbroker import Context

@@ -18,6 +18,8 @@ from tests.support.outbox_tenants import create_tables, start_relay
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def add_in_new_app(engine: sa.Engine, count: int = 1) -> None:
     app = RedBroker()

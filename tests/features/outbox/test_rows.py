@@ -60,6 +60,7 @@ def events(engine: sa.Engine) -> list[str]:
     return ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["pysqlite", "psycopg2", "asyncpg", "pg8000"])
 def test_failed_events_are_listed_retried_and_discarded(install: Install, engine: sa.Engine, events: list[str]) -> None:
     install()

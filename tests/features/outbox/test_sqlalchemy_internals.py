@@ -85,6 +85,7 @@ def test_pg8000_works_without_its_private_names(tmp_path: Path) -> None:
     run_tests(tmp_path, tests, "-k", "pg8000")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", POOL_NAMES)
 def test_the_relay_says_that_it_cannot_go_first_and_sends(
     tmp_path: Path, valkey: Server, engine: sa.Engine, name: str
@@ -158,6 +159,7 @@ async def test_the_first_event_costs_what_later_ones_cost(database: Any, caplog:
     assert "uses its events" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pg8000"])
 async def test_a_database_that_is_away_at_the_first_event_is_awaited(
     valkey: Server, driver: str, caplog: pytest.LogCaptureFixture

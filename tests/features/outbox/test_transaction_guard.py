@@ -61,6 +61,7 @@ def run_step(session: Any, step: str) -> None:
         session.execute(sa.text(step))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 async def test_with_sqlalchemy(database: Any, engine: sa.Engine, driver: str, caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker()
@@ -107,6 +108,7 @@ async def test_postgresql_names_the_fix_for_a_commit(engine: sa.Engine) -> None:
     assert "Fix: remove the commit" in dict(letter.headers)["redbroker-cause"].decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 async def test_a_failed_flush_is_an_ordinary_failure(
     database: Any, engine: sa.Engine, caplog: pytest.LogCaptureFixture
@@ -172,6 +174,7 @@ def run_django_service(database: dict[str, Any], endings: list[list[str]]) -> st
     return subprocess.run(command, capture_output=True, text=True, check=False).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 def test_with_django(url: sa.URL, engine: sa.Engine, driver: str) -> None:
     log = run_django_service(django_database(url), list_endings(driver))
@@ -179,6 +182,7 @@ def test_with_django(url: sa.URL, engine: sa.Engine, driver: str) -> None:
     assert log.count(f"bill: The transaction of inbox= {LOGGED}") == len(ENDINGS)
 
 
+@pytest.mark.slow
 def test_django_without_autocommit_is_refused(url: sa.URL, engine: sa.Engine) -> None:
     log = run_django_service(django_database(url) | {"AUTOCOMMIT": False}, [[]])
     assert "Fix: remove AUTOCOMMIT" in log

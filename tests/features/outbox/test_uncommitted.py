@@ -19,6 +19,8 @@ from redbroker import RedBroker
 from redbroker.features.outbox.uncommitted import NOT_COMMITTED, log
 from tests.support.outbox_service import column
 
+pytestmark = pytest.mark.slow
+
 LOST = [NOT_COMMITTED % "orders"]
 ENDINGS = ["nothing", "commit", "rollback", "raise"]
 

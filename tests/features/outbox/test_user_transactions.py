@@ -71,6 +71,7 @@ def test_an_event_of_the_session_can_add(engine: sa.Engine, event: str) -> None:
     assert column(engine, EVENT_IDS) == shop.added
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
 @pytest.mark.parametrize("passed", ["connection", "synchronous session", "async session"])
 async def test_an_event_of_a_mapper_can_add(url: sa.URL, engine: sa.Engine, passed: str) -> None:
@@ -154,6 +155,7 @@ def run_random_block(db: Any, shop: Shop, draw: random.Random, depth: int) -> li
     return []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", [*SQLITE_DRIVERS, "psycopg"])
 @pytest.mark.parametrize("in_session", [True, False])
 async def test_only_events_remain_whose_savepoints_and_transaction_commit(

@@ -72,6 +72,7 @@ async def wait_for_polls(watch: RelayWatch) -> None:
     await until(lambda: watch.statements.count(reader.NEW) >= 10)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_notifications")
 @pytest.mark.parametrize("way", ["psycopg", "psycopg2", "async psycopg", "async asyncpg"])
 async def test_a_commit_wakes_the_relay_also_after_its_connection_was_lost(
@@ -119,6 +120,7 @@ async def test_the_relay_sleeps_while_a_key_is_busy_and_wakes_for_other_keys(
         await until(lambda: watch.stored == ["bob:1", "bob:2", "ann:1", "ann:2"] and is_asleep(service))
 
 
+@pytest.mark.slow
 def test_a_relay_with_django_sleeps(valkey: Server, url: sa.URL, engine: sa.Engine) -> None:
     arguments = [valkey.url, str(url), "django", "none", "none", "0", "1"]
     with subprocess.Popen([sys.executable, "-m", "tests.support.outbox_service", *arguments]) as process:
@@ -128,6 +130,7 @@ def test_a_relay_with_django_sleeps(valkey: Server, url: sa.URL, engine: sa.Engi
             process.kill()
 
 
+@pytest.mark.slow
 async def test_all_steps_of_an_idle_relay_make_at_most_two_statements_a_second(
     valkey: Server, engine: sa.Engine, watch: RelayWatch
 ) -> None:
@@ -141,6 +144,7 @@ async def test_all_steps_of_an_idle_relay_make_at_most_two_statements_a_second(
         assert len(watch.statements) <= 2 * (now_s() - began_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["pg8000"])
 async def test_a_quiet_relay_behind_pgbouncer_sends_at_most_ten_statements_a_second(
     valkey: Server, driver: str, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch
@@ -169,6 +173,7 @@ async def test_a_quiet_relay_behind_pgbouncer_sends_at_most_ten_statements_a_sec
         engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("driver", "poll", "quiet_s"),
     [("pg8000", "20ms", 0), ("pg8000", None, 0), ("pysqlite", "auto", 0), ("pg8000", "auto", 3_600)],
@@ -204,6 +209,7 @@ async def test_an_event_ends_the_quiet_time(
         await wait_for_polls(watch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["pg8000"])
 async def test_only_a_retry_that_succeeds_ends_the_quiet_time(
     valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch

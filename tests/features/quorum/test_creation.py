@@ -12,6 +12,8 @@ from tests.support.clusters import a_cluster
 from tests.support.quorum import Voter
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def test_new_voters_lead_a_redis_cluster_that_had_others() -> None:
     voter = Voter()

@@ -17,6 +17,8 @@ from redbroker import Avro, DeserializationError, RedBroker, SerializationError
 from redbroker.features.schemas.avro_writing import reminders
 from tests.support.schemas import ORDER, Order, avro_bytes, logical, orders_with, record, with_schema
 
+pytestmark = pytest.mark.slow
+
 PRICE = logical("bytes", "decimal", precision=4, scale=2)
 
 

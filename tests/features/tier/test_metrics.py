@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -10,6 +11,8 @@ from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy, put, read_all
+
+pytestmark = pytest.mark.slow
 
 
 async def test_the_metrics_show_copies_reads_and_failures(valkey: Server, tmp_path: Path) -> None:

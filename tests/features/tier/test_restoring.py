@@ -30,6 +30,8 @@ from tests.support.tiered import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def lose(engine: Engine, topic: Topic, *names: str) -> None:
     """Delete keys of partition 0, or all."""
@@ -94,7 +96,6 @@ async def test_an_evicted_log_is_restored_by_the_next_copy(engine: Engine) -> No
     assert await read_all(engine, topic) == list(range(end + 2))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("need", ["read", "search", "copy", "check"])
 async def test_evicted_names_are_restored_when_they_are_needed(engine: Engine, need: str) -> None:
     topic = await copied_topic(engine, 100)

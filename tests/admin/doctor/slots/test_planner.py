@@ -31,6 +31,7 @@ CLUSTERS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(CLUSTERS)
 def test_a_plan_is_short_and_safe_in_any_order(masters: list[MasterLoad]) -> None:
     moves = plan_moves(masters)
@@ -43,6 +44,7 @@ def test_a_plan_is_short_and_safe_in_any_order(masters: list[MasterLoad]) -> Non
             assert master.share < max(earlier.share for earlier in masters)
 
 
+@pytest.mark.slow
 @given(CLUSTERS)
 def test_the_advice_ends(masters: list[MasterLoad]) -> None:
     for _ in range(20):

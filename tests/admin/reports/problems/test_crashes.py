@@ -97,6 +97,7 @@ HARMLESS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HARMLESS)
 def test_what_is_no_loop(name: str) -> None:
     assert not any(list_problems(build_facts(HARMLESS[name], now_s)) for now_s in range(0, 11_000, 20))

@@ -36,6 +36,8 @@ from tests.support.command import own_process
 from tests.support.servers import Server
 from tests.support.unread import HOUR, commit, fall_behind, join, put
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"retention.bytes": "120000"}
 ORDERS = TopicPartition("orders", 0)
 

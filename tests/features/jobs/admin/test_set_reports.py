@@ -14,6 +14,8 @@ from tests.support.console import running_console
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 FINAL_CALL = 'finish {"document":2}'
 
 

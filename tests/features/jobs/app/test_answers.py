@@ -13,6 +13,8 @@ from sqlalchemy import MetaData, create_engine
 
 from redbroker import Job, RedBroker, RequestFailed, RequestTimeout, Retry, outbox_tables
 
+pytestmark = pytest.mark.slow
+
 
 class Refused(Exception):
     pass
@@ -207,7 +209,6 @@ def test_a_wait_for_a_result_runs_no_job_in_a_synchronous_test(timeout_s: float,
         assert sent.result(timeout_s=timeout_s) == 50
 
 
-@pytest.mark.slow
 def test_an_endpoint_with_its_own_time_limit_learns_why_no_result_comes() -> None:
     app = RedBroker()
     api = FastAPI(lifespan=app.sending)

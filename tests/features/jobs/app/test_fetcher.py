@@ -14,6 +14,8 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import addresses_of, running_workers
 
+pytestmark = pytest.mark.slow
+
 LOCK_OWNER = b"$37\r\n="
 """Begins the owner of a lock in a reply of Redis: a member id after an equals sign."""
 

@@ -156,6 +156,7 @@ async def test_a_job_that_is_lost_while_it_waits_for_a_new_permit_does_not_start
         await service.expect_only_the_next_job()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job_count", [12, 40])
 @pytest.mark.parametrize("blocking_s", [LOCK_S / 4, 2 * LOCK_S])
 async def test_jobs_that_block_each_other_beyond_their_locks_lose_no_attempt(

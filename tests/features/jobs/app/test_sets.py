@@ -109,6 +109,7 @@ async def test_a_batch_that_has_grown_after_a_restart_loses_no_member(valkey: Se
     assert scanner.runs[2] == 1
 
 
+@pytest.mark.slow
 async def test_a_set_closes_after_an_interrupted_add(monkeypatch: pytest.MonkeyPatch) -> None:
     scanner = Scanner()
 

@@ -21,6 +21,8 @@ from tests.support.children import runs
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ONCE = Retry(attempts=1)
 
 
@@ -34,7 +36,6 @@ def sleep_with_own_alarm() -> None:
     time.sleep(100)
 
 
-@pytest.mark.slow
 async def test_it_interrupts_blocking_calls_and_the_clean_up_can_send(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     queue = app.queue("work", concurrency=2, retry=ONCE)
@@ -98,7 +99,6 @@ async def test_a_clean_up_that_hangs_is_killed(valkey: Server) -> None:
             await sent.result()
 
 
-@pytest.mark.slow
 async def test_it_breaks_no_message_to_the_app_and_never_hits_the_next_job(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     queue = app.queue("work", concurrency=1, retry=ONCE)
@@ -132,7 +132,6 @@ async def test_it_breaks_no_message_to_the_app_and_never_hits_the_next_job(valke
     assert lengths == {1_000_000}
 
 
-@pytest.mark.slow
 async def test_it_is_not_taken_for_a_value_that_cannot_be_encoded(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     queue = app.queue("work", retry=ONCE)

@@ -25,6 +25,8 @@ from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 def app_of(teams: Teams, user: str) -> RedBroker:
     return RedBroker(
@@ -35,7 +37,6 @@ def app_of(teams: Teams, user: str) -> RedBroker:
     )
 
 
-@pytest.mark.slow
 def test_a_team_has_all_of_a_queue_with_its_prefix_and_nothing_of_others(tmp_path: Path) -> None:
     with running_teams(tmp_path) as teams:
         asyncio.run(use_all(teams))
@@ -175,7 +176,6 @@ async def test_a_job_with_a_huge_id_runs_like_others(valkey: Server, monkeypatch
     assert service.began == [(7, 1)]
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
 @pytest.mark.parametrize("number", [7, 8], ids=["same value", "other value"])

@@ -18,6 +18,8 @@ from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 LONG_AGO = datetime(2001, 1, 1, tzinfo=UTC)
 
 
@@ -25,7 +27,6 @@ def count_expired(app: RedBroker) -> int:
     return int(app.health()["queues"][0]["expired"])
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
 async def test_an_expired_job_is_dropped_and_counted(
@@ -75,7 +76,6 @@ async def test_an_expired_job_is_dropped_and_counted(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limited", ["queue", "function"])
 async def test_expired_jobs_use_no_permit_of_a_rate(limited: str) -> None:
     app = RedBroker()
@@ -113,7 +113,6 @@ async def test_a_job_that_a_stop_has_interrupted_does_not_expire(valkey: Server)
     assert attempts == [1, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
 @pytest.mark.parametrize("expires", ["10s", None])
@@ -142,7 +141,6 @@ async def test_an_expired_job_gives_its_unique_key_to_a_new_one(
     assert started == ["new"]
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_job_that_has_expired_in_an_outage_gives_its_unique_key_to_a_new_one(valkey: Server) -> None:
     app = RedBroker(valkey.url)

@@ -39,6 +39,7 @@ class Sleeper:
         self.limits.append((arguments["path"], float(seconds)))
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("decorator", ["function", "worker"])
 async def test_the_send_beats_the_function_which_beats_the_queue(valkey: Server, decorator: str) -> None:
@@ -176,6 +177,7 @@ async def test_a_child_has_the_limits_of_each_job(valkey: Server) -> None:
                 await job.result()
 
 
+@pytest.mark.slow
 async def test_the_clock_of_a_test_ends_the_limits_of_a_send() -> None:
     app = RedBroker()
     sleeper = Sleeper(app)

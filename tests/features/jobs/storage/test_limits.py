@@ -71,6 +71,7 @@ async def test_permits_end_with_their_lease_unless_it_is_renewed(valkey: Server)
         assert await ben.take([0]) == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("starts_max", [3, 1_000])
 async def test_no_span_has_more_starts_than_the_rate_and_little_room_is_lost(valkey: Server, starts_max: int) -> None:
@@ -124,6 +125,7 @@ async def test_a_rate_with_another_span_counts_the_earlier_starts(engine: Engine
     assert span_ms - 60_000 < wait_ms <= span_ms
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_permits_run_out_only_while_processes_call(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:

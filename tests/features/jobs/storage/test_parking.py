@@ -56,6 +56,7 @@ async def test_parked_jobs_leave_the_limit_of_jobs_in_flight_to_the_others(engin
     assert await share.find_first_unfinished() == 0
 
 
+@pytest.mark.slow
 async def test_more_separate_jobs_than_one_script_reads_are_counted(engine: Engine) -> None:
     share = await fill(engine, 11_000)
     await share.acquire("ann", LIMITS._replace(in_flight_max=11_000), end=11_000, max_records=11_000, begin=0)
@@ -80,6 +81,7 @@ async def test_a_job_that_was_cancelled_or_has_run_meanwhile_is_not_woken(engine
     assert await lock(share, 4) == {1: 1, 3: 1}
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_job_that_is_not_woken_is_due_at_last_and_leaves_no_entry(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:

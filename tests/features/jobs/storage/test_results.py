@@ -19,6 +19,8 @@ from tests.support.servers import Server
 from tests.support.signs import still_waits
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_result_ends_the_wait(engine: Engine) -> None:
     waiting = [asyncio.create_task(engine.results.wait("j1", 5)) for _ in range(3)]

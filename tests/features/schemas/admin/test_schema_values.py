@@ -154,6 +154,7 @@ def test_the_console_shows_json(valkey: Server, monkeypatch: pytest.MonkeyPatch)
             assert (", 1 found" in page, f"/messages/0/{offset}" in page) == (True, True), search
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stored")
 def test_pages_do_not_wait_for_a_registry_that_hangs(
     valkey: Server, registry: HttpRegistry, monkeypatch: pytest.MonkeyPatch

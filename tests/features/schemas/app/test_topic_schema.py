@@ -38,6 +38,8 @@ from tests.support.schemas import (
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SCHEMAS = [Avro(ORDER), Protobuf(OrderMessage), JsonSchema(ORDER_JSON)]
 INCOMPATIBLE = 409, {"error_code": 409, "message": "Schema being registered is incompatible with an earlier schema"}
 
@@ -65,7 +67,6 @@ def collect(app: RedBroker, topic: str) -> list[Any]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS, ids=lambda each: type(each).__name__)
 async def test_handlers_results_and_retries_use_the_schemas(schema: Any) -> None:
     app = RedBroker(schema_registry_url="http://127.0.0.1:1")  # a test does not use it
@@ -247,7 +248,6 @@ def outage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Registry, "run_in_thread", run_late)
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.usefixtures("outage")
 @pytest.mark.parametrize("way", ["to", "exactly_once", "send", "ctx"])
@@ -387,7 +387,6 @@ async def test_a_schema_can_be_looked_up_under_another_subject(monkeypatch: pyte
 # --- streams ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS, ids=lambda each: type(each).__name__)
 async def test_streams_and_tables_use_the_schemas(schema: Any) -> None:
     app = RedBroker(application_id="shop")
@@ -482,7 +481,6 @@ for each in (Avro, Protobuf, JsonSchema):
 """
 
 
-@pytest.mark.slow
 def test_only_schemas_need_the_extra_and_name_it() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_THE_EXTRA], capture_output=True, text=True, check=False)
     assert done.stdout.count('Fix: run `pip install ".[schemas]"` in your clone') == 3, done.stderr

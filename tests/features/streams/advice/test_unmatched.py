@@ -101,6 +101,7 @@ async def test_correct_programs_get_no_warning(caplog: pytest.LogCaptureFixture)
     assert not take_warnings(caplog)
 
 
+@pytest.mark.slow
 async def test_each_kind_of_join_counts_and_stores_its_unmatched_records() -> None:
     app = declare()
     customers = app.table("owners", partitions=2)

@@ -14,6 +14,8 @@ from tests.support.servers import Server
 from tests.support.streams import until_settled
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def shop(valkey: Server) -> RedBroker:
     return RedBroker(valkey.url, application_id="shop")

@@ -16,6 +16,8 @@ from tests.features.streams.mishaps.parts import Window
 from tests.features.streams.mishaps.world import World
 from tests.support.repetitions import in_long, long_seeds
 
+pytestmark = pytest.mark.slow
+
 CLASSES = {
     "the window of a join changes": ("deploy", "Join, another before_ms, how=left, several partitions"),
     "a new branch takes the number of an internal topic": (
@@ -59,7 +61,6 @@ def check(name: str, case: Case) -> Counter[str]:
     return world.happened
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*QUICK_CLASSES, *in_long(*LONG_CLASSES)])
 def test_nothing_is_wrong_in_silence(name: str) -> None:
     theme, features = CLASSES[name]

@@ -20,6 +20,8 @@ from redbroker.features.streams.plan.continuation import adopt, adopt_topics
 from redbroker.features.streams.plan.steps import move_topics
 from redbroker.features.streams.state.description import Application, read_application
 
+pytestmark = pytest.mark.slow
+
 Build = Callable[[RedBroker], object]
 
 
@@ -106,7 +108,6 @@ def pairs(fields: str) -> Build:
     return lambda app: app.stream("a").group_by_key().aggregate(lambda: kind, max)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "now", "problem"),
     [
@@ -174,7 +175,6 @@ USER = ("user", None)
 CITY = ("city", None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builds", "stored_as"),
     [
@@ -278,7 +278,6 @@ def filtered(path: str, declared: str = "big small", store: str | None = None) -
     return build
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_only_graph", [False, True])
 @pytest.mark.parametrize(
     ("before", "make_now", "lost"),
@@ -322,7 +321,6 @@ def test_a_join_that_begins_anew_does_not_get_the_results_of_the_one_before() ->
         Deployed(partners("all", declared="all"), partners("sellers", declared="sellers"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builds", "stored_as"),
     [
@@ -369,7 +367,6 @@ def steps(*branches: str, **options: Any) -> Build:
     return build
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "now", "number", "needs_stop"),
     [

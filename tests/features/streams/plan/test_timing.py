@@ -20,6 +20,8 @@ from tests.support.servers import Server
 from tests.support.streams import until_settled, values
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 MINUTE_MS = 60_000
 Row = tuple[str, int, str, int]
 """A record with the value 1: its topic, partition, key and time."""
@@ -74,7 +76,6 @@ def test_what_a_task_depends_on(app: RedBroker, build: Callable[[Any], Any], on_
 # --- topics of the application ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_a_backlog_is_not_late_beside_an_internal_topic(valkey: Server) -> None:
     clicks = [("sales", 0, "k2", number * 1_000) for number in range(301)]
     await write(valkey.url, [*clicks, ("other", 0, "k2", 300_000)])
@@ -136,7 +137,6 @@ SHAPES: dict[str, Callable[[Any, Any], Any]] = {
 BUSY_AND_QUIET: list[Row] = [("sales", 1, "k3", 1), *(("sales", 0, "k2", 1 + n * MINUTE_MS) for n in range(9))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_a_quiet_partition_counts_in_a_backlog(valkey: Server, shape: str) -> None:
     await write(valkey.url, BUSY_AND_QUIET)
@@ -147,7 +147,6 @@ async def test_a_quiet_partition_counts_in_a_backlog(valkey: Server, shape: str)
         assert (await values(app, "totals"))[:3] == [2, 1, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_a_quiet_partition_counts_record_by_record(app: RedBroker, shape: str) -> None:
     add_up_minutes(SHAPES[shape](app.stream("sales", partitions=2), app.stream("other", partitions=2)))
@@ -159,7 +158,6 @@ async def test_a_quiet_partition_counts_record_by_record(app: RedBroker, shape: 
         assert list(map(int, await t.sent("totals")))[:3] == [2, 1, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_own_tasks", [False, True])
 async def test_a_quiet_topic_follows_the_one_that_its_results_meet(app: RedBroker, has_own_tasks: bool) -> None:
     counts = count_minutes(app.stream("sales", partitions=1)).select_key(lambda count: "all").repartition()
@@ -211,7 +209,6 @@ async def test_a_partition_keeps_its_time_if_nothing_behind_it_needs_one(app: Re
 # --- live records ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("needs_order", [False, True])
 async def test_a_slow_sender_changes_no_live_result(needs_order: bool) -> None:

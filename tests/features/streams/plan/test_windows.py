@@ -10,6 +10,8 @@ import pytest
 from redbroker import KafkaError, RedBroker, WindowedKey, tumbling
 from tests.support.streams import send_together
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 
 

@@ -17,6 +17,8 @@ from redbroker.features.streams.declare.stream import Stream
 from redbroker.features.streams.run.operators.process import KeyContext
 from tests.support.streams import send_together
 
+pytestmark = pytest.mark.slow
+
 SECOND = timedelta(seconds=1)
 
 
@@ -67,7 +69,6 @@ CASES: dict[str, Callable[[Stream], Stream]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_only_the_record_fails_for_which_a_function_does_something_odd(app: RedBroker, case: str) -> None:
     CASES[case](app.stream("in", partitions=1, on_failure="skip")).to("out")
@@ -189,7 +190,6 @@ CHANGING: dict[str, tuple[Callable[[RedBroker, Stream], Flow], list[Any]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CHANGING)
 async def test_functions_may_change_their_arguments(app: RedBroker, case: str) -> None:
     """Each result is what the function has returned at that moment."""
@@ -204,7 +204,6 @@ async def test_functions_may_change_their_arguments(app: RedBroker, case: str) -
     assert [each["sum"] if isinstance(each, dict) else each for each in results] == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_final", [False, True])
 @pytest.mark.parametrize("windows", [hopping("10s", "5s"), sliding("5s")], ids=["hopping", "sliding"])
 async def test_each_window_of_a_record_gets_its_own_value(app: RedBroker, windows: Any, is_final: bool) -> None:

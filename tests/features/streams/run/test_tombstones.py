@@ -17,6 +17,8 @@ from tests.support.streams import send_together
 if TYPE_CHECKING:
     from decimal import Decimal
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Row:
@@ -64,7 +66,6 @@ OPERATIONS: dict[str, Callable[[Stream], object]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("operation", OPERATIONS)
 async def test_a_function_that_cannot_take_none_drops_it(
     app: RedBroker, operation: str, caplog: pytest.LogCaptureFixture
@@ -174,7 +175,6 @@ DOUBLING_STEPS: list[tuple[Callable[[Stream], Stream], int]] = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_a_table_behind_any_functions_has_the_last_row_of_each_key(app: RedBroker, seed: int) -> None:
     draw = random.Random(seed)
@@ -194,7 +194,6 @@ async def test_a_table_behind_any_functions_has_the_last_row_of_each_key(app: Re
         assert count_skipped(app) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"history": "1h"}, {"ttl": "1h"}, {"dlq": "dead"}])
 @pytest.mark.parametrize("is_backlog", [False, True])
 async def test_a_deletion_has_its_place_among_times_in_values(app: RedBroker, options: Any, is_backlog: bool) -> None:
@@ -250,7 +249,6 @@ async def test_a_deletion_after_a_pause_moves_no_time(app: RedBroker, options: A
         assert {key: row["ms"] async for key, row in app.query("rows").items()} == {"a": old_ms, "b": old_ms + 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("value", "row"), [(Row, Row(1)), (int, 1), (str, "one"), (bytes, b"one"), (dict, {"n": 1})])
 @pytest.mark.parametrize("kind", ["table", "global_table", "stream_and_table"])
 async def test_each_kind_of_table_and_value_deletes(app: RedBroker, kind: str, value: Any, row: Any) -> None:

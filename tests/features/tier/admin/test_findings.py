@@ -22,6 +22,8 @@ from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, put, tiered_engine
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def engine(valkey: Any, tmp_path: Path) -> AsyncIterator[Engine]:
@@ -103,7 +105,6 @@ async def test_a_worker_without_the_bucket(engine: Engine, valkey: Server) -> No
         assert await sentences(other) == ["risk worker 127.0.0.1:9999: it does not use the bucket"]
 
 
-@pytest.mark.slow
 async def test_wrong_credentials_and_old_versions(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     with S3Server() as s3:  # of its own, because it cannot forget versions
         for name, value in s3.environment.items():

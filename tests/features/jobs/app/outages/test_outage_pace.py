@@ -49,6 +49,7 @@ class Queue:
             heapq.heappush(self._jobs, (now_s + delay_s, job))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [b"gone", b""])
 def test_a_long_line_costs_few_calls_and_bounded_offers_and_good_jobs_pass_it(key: bytes) -> None:
     queue = Queue()
@@ -74,6 +75,7 @@ def test_good_jobs_between_bad_ones_are_found() -> None:
     assert not queue.good
 
 
+@pytest.mark.slow
 def test_many_good_jobs_at_the_end_of_a_backlog_all_run() -> None:
     queue = Queue()
     queue.send(range(5_000))

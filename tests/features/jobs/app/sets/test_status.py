@@ -8,6 +8,8 @@ import pytest
 from redbroker import RedBroker
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 async def test_arguments_that_json_lacks_have_their_names(valkey: Server) -> None:
     app = RedBroker(valkey.url)

@@ -34,6 +34,8 @@ from tests.support.drawn_values import ANNOTATED_VALUES, ANYTHING, Bag, Box, Siz
 from tests.support.repetitions import quick_examples
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 ID = UUID(int=7)
 ROW = {"id": ID, "at": datetime(2026, 5, 1, tzinfo=UTC), "price": Decimal("1.50"), "icon": b"\xff", "size": (1, 2)}
 FORM = MultiValueDict({"email": ["ann@example.com"]})
@@ -96,7 +98,6 @@ def return_result(annotation: Any, value: Any) -> Any:
 both_ways = pytest.mark.parametrize("carry", [pass_argument, return_result])
 
 
-@pytest.mark.slow
 @quick_examples(100)
 @settings(max_examples=3_000, deadline=None, suppress_health_check=list(HealthCheck))
 @given(annotated=ANNOTATED_VALUES, other=ANYTHING)

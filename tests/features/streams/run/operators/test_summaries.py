@@ -17,6 +17,8 @@ from redbroker.base.errors import KafkaError
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
 START_MS = 1_000_000
 END_MS = 2_000_000
 OPERATIONS = ("sum", "mean", "min", "max", "top")
@@ -99,7 +101,6 @@ def describe_types(results: dict[Any, Any]) -> dict[Any, type]:
     return {key: type(value) for key, value in results.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize(
     ("kind", "is_final"), [("none", False), *((kind, is_final) for kind in WINDOWS for is_final in (False, True))]
@@ -133,7 +134,6 @@ async def test_streams_give_the_results_of_sql(
     assert not [record.message for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_tables_give_the_results_of_sql_after_each_change(app: RedBroker, seed: int) -> None:
     grouped = app.table("rows", partitions=2).group_by(lambda row: row["key"])
@@ -161,7 +161,6 @@ async def test_a_deleted_row_leaves_no_rounding_error(app: RedBroker) -> None:
         assert await app.query("sum").get("all") == 0.1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_final", [False, True])
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_the_keys_with_the_highest_counts(
