@@ -2,7 +2,7 @@
 
     store.send(7, b"\\xff")  ─►  "arguments":[{"plain":{"image":7},"tagged":{"content":{"$bytes":"/w=="}}}]
 
-The list distinguishes them from plain arguments, which are an object. There, a dict with the key `$bytes` is only a dict.
+The list distinguishes them from plain arguments. Those are an object, in which a dict with the key `$bytes` is a dict.
 """
 
 from collections.abc import Iterable, Mapping
