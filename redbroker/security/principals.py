@@ -5,6 +5,7 @@ ACLs contain these names. They must equal those of Apache Kafka, which are Java'
 """
 
 import re
+import time
 
 import re2
 from cryptography import x509
@@ -42,11 +43,19 @@ class NoPrincipalError(ValueError):
 
 
 def read_subject(certificate: bytes) -> str:
-    """Return the subject of a certificate (DER) as Java writes it. Raises `NoPrincipalError` if that is impossible."""
+    """Return the subject of a certificate (DER) as Java writes it.
+
+    Raises `NoPrincipalError` if that is impossible, or if the certificate has expired. TLS 1.2 does not check the date
+    again when a client resumes a session, and Python cannot turn that off.
+    """
     try:
-        fields = _split_sequence(x509.load_der_x509_certificate(certificate).tbs_certificate_bytes)
+        decoded = x509.load_der_x509_certificate(certificate)
+        fields = _split_sequence(decoded.tbs_certificate_bytes)
+        expiry = decoded.not_valid_after_utc
     except ValueError as error:
         raise NoPrincipalError(f"the client certificate cannot be decoded: {error}") from None
+    if expiry.timestamp() < time.time():
+        raise NoPrincipalError(f"the client certificate has expired on {expiry:%Y-%m-%d}; fix: renew it")
     # RFC 5280, 4.1: [0] version (optional), serial number, signature, issuer, validity, subject, …
     first_field_tag = fields[0][0]
     has_version = first_field_tag == VERSION_TAG

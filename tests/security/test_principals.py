@@ -29,7 +29,7 @@ def certificate(name: x509.Name) -> bytes:
     day = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(x509.Name.from_rfc4514_string("CN=ca"))
     builder = builder.public_key(ec.generate_private_key(ec.SECP256R1()).public_key()).serial_number(2**100)
-    signed = builder.not_valid_before(day).not_valid_after(day).sign(KEY, None)
+    signed = builder.not_valid_before(day).not_valid_after(day.replace(year=9999)).sign(KEY, None)
     return signed.public_bytes(Encoding.DER)
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import os
 import socket
 import ssl
@@ -10,6 +11,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -107,30 +109,38 @@ async def test_a_required_client_certificate_must_be_signed(
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_each_connection_needs_the_client_certificate(
-    authority: Authority, own: Certificate, version: ssl.TLSVersion
+async def test_a_session_does_not_outlast_the_client_certificate(
+    authority: Authority, own: Certificate, version: ssl.TLSVersion, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client that continues an earlier TLS session would not send it again."""
+    """A client that resumes a TLS session does not send its certificate again. Only TLS 1.2 cannot prevent that."""
     settings = {"listeners": f"{LISTENER},client_auth=required", "tls_client_ca_file": authority.ca, **files(own)}
     context = trusting(maximum_version=version)
     context.load_cert_chain(authority.issue("alice").both)
+    can_resume = version is ssl.TLSVersion.TLSv1_2
 
-    def continued() -> list[bool | None]:
-        session = None
-        found = []
-        for _ in range(2):
-            with (
-                socket.create_connection(("127.0.0.1", server.port)) as connected,
-                context.wrap_socket(connected, session=session) as client,
-            ):
-                client.sendall(API_VERSIONS)
-                assert client.recv(1)
-                session = client.session
-                found.append(client.session_reused)
-        return found
+    def connect(session: ssl.SSLSession | None) -> ssl.SSLSocket:
+        return context.wrap_socket(socket.create_connection(("127.0.0.1", server.port)), session=session)
+
+    def is_served(client: ssl.SSLSocket) -> bool:
+        try:
+            client.sendall(API_VERSIONS)
+            return bool(client.recv(1))
+        except OSError:
+            return False
+
+    def resume_before_and_after_the_expiry() -> None:
+        with connect(None) as first:
+            assert is_served(first)
+            with connect(first.session) as valid:
+                assert valid.session_reused == can_resume
+                assert is_served(valid)
+                monkeypatch.setattr("redbroker.security.principals.time", SimpleNamespace(time=lambda: math.inf))
+                with connect(first.session) as expired:
+                    assert expired.session_reused == can_resume
+                    assert not is_served(expired)
 
     async with serving_raw(**settings) as server:
-        assert await asyncio.to_thread(continued) == [False, False]
+        await asyncio.to_thread(resume_before_and_after_the_expiry)
 
 
 async def test_a_changed_certificate_is_used_without_a_restart(
