@@ -232,8 +232,8 @@ PUNCTUAL_GROUPS = f"(redbroker_group_lag_records and on () {KNOWN} unless on (gr
 KAFKA_LETTERS = 'name=~"dlq[.].+"'
 SDK_LETTERS = 'name!~"dlq[.].+"'
 BURYING_GROUPS = (
-    "(10 * sum by (group) (rate(redbroker_client_records_dead_total[10m]))"
-    " > sum by (group) (rate(redbroker_client_records_retried_total[10m]))"
+    "(10 * sum by (group) (rate(redbroker_client_records_dead_total[7m]))"
+    " > sum by (group) (rate(redbroker_client_records_retried_total[7m]))"
     f" and on (group) ({select('dead_letters')} or {select_firing('AppBuriesRecords')}))"
 )
 """The groups whose retries often end as dead letters, which have an alert of their own."""
