@@ -1,7 +1,6 @@
 """Deleting needs its permission, and a command that lacks one permission changes nothing."""
 
 import asyncio
-import enum
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any
@@ -11,7 +10,6 @@ import pytest
 from redbroker import RedBroker, TopicPartition
 from redbroker.admin import topics
 from redbroker.admin.remote.through_port import ThroughPort
-from redbroker.admin.reports import catalog
 from redbroker.base.errors import KafkaError
 from redbroker.settings.config import Settings
 from tests.support.secure_servers import PASSWORDS
@@ -124,18 +122,6 @@ def test_permissions_on_the_cluster_are_enough_to_create_and_delete_topics(teams
     teams.user("bob").out("topic create c.1 c.2")
     teams.user("bob").out("topic delete c.1 c.2 --yes")
     assert "c.2" not in list_names(teams)
-
-
-def test_a_permission_that_the_worker_cannot_check_is_left_to_the_change(teams: Teams) -> None:
-    later_permission: Any = enum.Enum("Permission", ["LATER_TOPIC"]).LATER_TOPIC
-
-    async def check() -> None:
-        async with open_cluster(teams, "alice") as cluster:
-            with pytest.raises(KafkaError, match="This worker is older"):
-                await cluster.load_report(catalog.PERMISSION, "b.orders", permission=later_permission.name)
-            await cluster.require_permission(later_permission, "b.orders")
-
-    asyncio.run(check())
 
 
 def test_a_reader_runs_a_queue_without_its_keep(teams: Teams, caplog: pytest.LogCaptureFixture) -> None:

@@ -363,5 +363,5 @@ async def test_a_thread_without_the_context_sends_at_once() -> None:
 
 async def test_the_calls_are_coroutine_functions_for_frameworks() -> None:
     for method in (INVOICES.send, MAILS.send, MAILS.cancel, APP.send, APP.send_bytes):
-        assert asyncio.iscoroutinefunction(method)
+        assert inspect.iscoroutinefunction(method)
         assert inspect.iscoroutinefunction(inspect.unwrap(method))

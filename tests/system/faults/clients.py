@@ -9,6 +9,7 @@ In a rolling update, some processes run with the last release. Each one imports 
 
 import asyncio
 import importlib
+import inspect
 import logging
 import sys
 import threading
@@ -90,7 +91,7 @@ def main(
     threading.Thread(target=wait_for_end, daemon=True).start()
     module, _, function = KINDS[kind.removeprefix(REMOTE)].rpartition(".")
     run = getattr(importlib.import_module(f"tests.system.faults.{module}"), function)
-    if asyncio.iscoroutinefunction(run):
+    if inspect.iscoroutinefunction(run):
         asyncio.run(run(place))
     else:
         run(place)
