@@ -32,8 +32,12 @@ class TaskSet(set[asyncio.Task[Any]]):
     """
 
     def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run the coroutine in a new task, which stays in this set until it ends."""
-        return self.keep(asyncio.create_task(work))
+        """Run the coroutine in a new task, which stays in this set until it ends.
+
+        The task begins in the next iteration of the event loop, also if the program has set an eager task factory.
+        Callers rely on that to collect more work for it.
+        """
+        return self.keep(asyncio.create_task(work, eager_start=False))
 
     def keep[T](self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         """Add a task to this set until it ends, and return it."""

@@ -132,3 +132,21 @@ async def test_a_step_does_not_see_the_context_of_its_caller() -> None:
     bookkeeping.add(lambda: append(names, request.get()))
     await bookkeeping.finish()
     assert names == ["none"]
+
+
+async def test_a_task_begins_after_start_has_returned_also_with_an_eager_factory() -> None:
+    steps = []
+
+    async def work() -> None:
+        steps.append("begun")
+
+    loop = asyncio.get_running_loop()
+    earlier_factory = loop.get_task_factory()
+    loop.set_task_factory(asyncio.eager_task_factory)
+    try:
+        task = TaskSet().start(work())
+    finally:
+        loop.set_task_factory(earlier_factory)
+    steps.append("returned")
+    await task
+    assert steps == ["returned", "begun"]
