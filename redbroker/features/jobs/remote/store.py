@@ -63,8 +63,8 @@ def forward_to_worker[**P, R](method: Callable[Concatenate[Any, P], R]) -> Calla
         if name not in RESULTS_WITHOUT_WORKER:
             raise KafkaError(
                 ErrorCode.UNSUPPORTED_VERSION,
-                "Apache Kafka stores no status of a job, and cannot cancel one. Fix: use a redis:// URL, or workers of"
-                " RedBroker.",
+                "A job has no status and cannot be cancelled here: the brokers are Apache Kafka. Fix: use a redis://"
+                " URL, or workers of RedBroker.",
             )
         return RESULTS_WITHOUT_WORKER[name]
 
