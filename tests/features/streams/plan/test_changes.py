@@ -70,11 +70,13 @@ class Deployed:
                 self.stored, app.topology.describe("shop"), lambda finding: self.warnings.append(str(finding))
             )
             self.stored = read_application("shop", now.stored())
-            for each in self.stored.operations() if is_only_graph and not number else ():
-                each.named = ""
-                each.place = 0
-                each.code = ""
-                each.arguments = {}
+            if not is_only_graph or number > 0:
+                continue
+            for operation in self.stored.operations():
+                operation.named = ""
+                operation.place = 0
+                operation.code = ""
+                operation.arguments = {}
 
 
 def join(left: str = "a", right: str = "b", value: Any = Any, **options: Any) -> Build:
