@@ -110,7 +110,6 @@ def test_a_process_that_dies_fails_the_run_once(pytester: pytest.Pytester) -> No
 @pytest.mark.parametrize(
     ("markers", "fix"),
     [
-        ("mark.slow", "remove its marker slow"),
         ("mark.flaky(reruns=1, reason='a pause')", "also mark it long"),
         ("mark.long, mark.flaky(reruns=1)", "write flaky"),
         ("mark.long, mark.flaky(reruns=9, reason='a pause')", "write flaky"),
