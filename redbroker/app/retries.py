@@ -8,7 +8,7 @@ Therefore the records of a retry topic are due in the order of their offsets, an
 subscription reads its retry topics by a pattern, which also finds those of earlier settings. Headers of the record hold
 the state of its attempts: see `client/failure_headers.py`.
 
-With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/waiting_keys.py`.
+With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/order/waiting_keys.py`.
 """
 
 from dataclasses import KW_ONLY, dataclass, fields

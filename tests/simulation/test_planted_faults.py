@@ -48,7 +48,7 @@ FAULTS = {
         "[each for each in reversed(aborted) if batches and each.first_offset >= batches[0].base_offset]",
     ),
     "the SDK commits a failed record before its retry is stored": Planted(
-        "handlers", "app/handlers/processor.py", f"await {COPY}", f"__import__('asyncio').ensure_future({COPY})"
+        "handlers", "app/handlers/call/processor.py", f"await {COPY}", f"__import__('asyncio').ensure_future({COPY})"
     ),
     "a member can acknowledge the job of another": Planted(
         "queues", "engine/lua/acknowledge.lua", "range_last < offset or range_owner ~= owner", "range_last < offset"
@@ -64,7 +64,10 @@ FAULTS = {
         "functions", "engine/lua/delay.lua", "other_id ~= ended_id and ", ""
     ),
     "the commits of a handler have no leader epoch": Planted(
-        "service-cluster", "app/handlers/commits.py", "(offset, metadata, leader_epoch)", "(offset, metadata, -1)"
+        "service-cluster",
+        "app/handlers/commit/commits.py",
+        "(offset, metadata, leader_epoch)",
+        "(offset, metadata, -1)",
     ),
     "a lost commit is not reported": Planted(
         "service-cluster",

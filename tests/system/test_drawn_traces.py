@@ -24,7 +24,7 @@ from redbroker.admin.repeats import check_resend
 from redbroker.admin.trace import evidence
 from redbroker.admin.trace.lines import Line, Outcome
 from redbroker.admin.trace.timeline import build_timeline
-from redbroker.app.handlers import finished_retries
+from redbroker.app.handlers.commit import finished_retries
 from tests.admin.trace.ledger import UNFINISHED, Ledger, Work
 from tests.admin.trace.tracing import search_all, trace
 from tests.support.repetitions import seeds

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry
-from redbroker.app.handlers import finished_retries
+from redbroker.app.handlers.commit import finished_retries
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection

@@ -10,7 +10,7 @@ from redbroker.cli.lag import render_folded
 from redbroker.cli.output import make_console
 from redbroker.engine.interface import require_redis
 from redbroker.metrics import Text
-from tests.app.handlers.test_former_name import Service
+from tests.app.handlers.start.test_former_name import Service
 from tests.support.reading import reader, records
 from tests.support.servers import Server
 from tests.support.waiting import until

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.handlers import group_start, new_group
+from redbroker.app.handlers.start import group_start, new_group
 from redbroker.engine import Engine
 from redbroker.engine.reports.service_reports import load_reports
 from redbroker.features.jobs.storage.redis_store import RedisStore

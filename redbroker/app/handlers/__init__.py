@@ -1,19 +1,26 @@
 """Runs the handlers of subscriptions.
 
-consumer ──► runner.py ──► executor.py ──► processor.py ──► calls/chain.py ──► the user's function
-                 │              ▲               ├── it fails ──► a retry or a dead letter, as `../retries.py` says
-                 │              └───────────────┴── its key waits: waiting_keys.py
-                 └── every 0.2 s ──► commits.py, done_notes.py ──► consumer
+consumer ──► runner.py ──► order/ ──► call/ ──► ../calls/chain.py ──► the user's function
+                 └── every 0.2 s ──► commit/ ──► consumer
 
-subscription.py, event_group.py           the options of `subscribe` and `group`, and their checks
-batch_processor.py, batch_context.py      take the place of processor.py and `Context` for batches
-batch_parts.py                            finds the records for which a batch handler raises
-partition_work.py, backlog.py             the calls and the unfinished records of one partition
-own_note.py, journal_writer.py            describe and store what is done beyond the offset; inherited_note.py reads it
-record_outages.py, waiting_partition.py   which failure is an outage; when the whole partition waits for it
-key_guard.py                              keeps a retry apart from the records of its key
-skipped_events.py                         notes the events that have no handler
-group_start.py, former_name.py            what a group checks before it reads; `formerly=`
+Each folder imports only those below it:
 
-The inbox, with `is_new` and its warnings, is in `features/outbox/inbox.py`.
+start/    what a group checks before it reads; `formerly=`
+call/     one call of a handler, and what becomes of its records: done, a retry, or a dead letter
+commit/   stores what is done: the offset, and the notes in its metadata
+order/    which record may start next, so that the records of a key stay in order
+
+These files join them:
+
+runner.py                          reads the records of one subscription, and commits regularly
+read_limits.py                     how far a partition is read past a record that waits
+due_times.py                       when the records of retry topics are due
+deleted_topics.py                  reports a topic that is deleted while it is read
+key_reporter.py, key_requests.py   show waiting keys to operators, and follow their requests
+
+A declaration needs only these, which import none of the folders:
+
+subscription.py, event_group.py    the options of `subscribe` and `group`, and their checks
+batch_context.py                   what a batch handler gets instead of `Context`
+handler_inbox.py                   what the option `inbox` needs; the inbox is in `features/outbox/inbox.py`
 """

@@ -12,8 +12,8 @@ from redbroker.admin.reports import ReportRequest, catalog
 from redbroker.admin.reports.key_requests import load_requests
 from redbroker.admin.reports.waiting_keys import load_given_up, parse_position, take_turns
 from redbroker.app.calls.outage_reporter import GAP_S
-from redbroker.app.handlers.executor import Executor, WaitingKey, describe_wait
 from redbroker.app.handlers.key_requests import KeyRequests
+from redbroker.app.handlers.order.executor import Executor, WaitingKey, describe_wait
 from redbroker.app.handlers.reports import load_names, load_report
 from redbroker.base.error_text import hide_secrets
 from redbroker.base.errors import KafkaError
@@ -32,7 +32,7 @@ from redbroker.engine.reports.key_requests import ANSWERS_SUFFIX, Answer, encode
 from redbroker.engine.reports.outage_reports import REFRESH_S
 
 if TYPE_CHECKING:
-    from redbroker.app.handlers.record_outages import RecordOutages
+    from redbroker.app.handlers.call.record_outages import RecordOutages
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.engine.interface import ClientEngine

@@ -11,11 +11,11 @@ from redbroker.engine.reports.key_requests import Answer
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.key_requests import RequestRow
-    from redbroker.app.handlers.backlog import Key
-    from redbroker.app.handlers.executor import Executor
-    from redbroker.app.handlers.partition_work import PartitionWork
-    from redbroker.app.handlers.record_outages import RecordOutages
-    from redbroker.app.handlers.waiting_keys import Wait
+    from redbroker.app.handlers.call.record_outages import RecordOutages
+    from redbroker.app.handlers.order.backlog import Key
+    from redbroker.app.handlers.order.executor import Executor
+    from redbroker.app.handlers.order.partition_work import PartitionWork
+    from redbroker.app.handlers.order.waiting_keys import Wait
 
 KEYS_AT_ONCE = 1_000
 """After looking at so many keys, other tasks run."""

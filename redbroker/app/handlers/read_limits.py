@@ -8,9 +8,9 @@ from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
 from redbroker.base.types import TopicPartition, format_record_position
 
 if TYPE_CHECKING:
-    from redbroker.app.handlers.backlog import Backlog
-    from redbroker.app.handlers.done_notes import DoneNotes
-    from redbroker.app.handlers.skipped_events import SkippedEvents
+    from redbroker.app.handlers.commit.done_notes import DoneNotes
+    from redbroker.app.handlers.commit.skipped_events import SkippedEvents
+    from redbroker.app.handlers.order.backlog import Backlog
     from redbroker.app.sending.result_buffer import ResultBuffer
 
 log = logging.getLogger(__name__)

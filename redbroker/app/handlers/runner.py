@@ -28,24 +28,24 @@ from redbroker.app.calls.outage_reporter import OutageReporter
 from redbroker.app.calls.outage_watch import OutageWatch
 from redbroker.app.calls.probes import Probes
 from redbroker.app.calls.runner import Runner
-from redbroker.app.handlers.backlog import NO_OFFSET
-from redbroker.app.handlers.batch_processor import BatchProcessor
-from redbroker.app.handlers.commits import SubscriptionCommits
+from redbroker.app.handlers.call.batch_processor import BatchProcessor
+from redbroker.app.handlers.call.processor import RecordProcessor
+from redbroker.app.handlers.call.record_outages import RecordOutages
+from redbroker.app.handlers.commit.commits import SubscriptionCommits
+from redbroker.app.handlers.commit.done_notes import DoneNotes
+from redbroker.app.handlers.commit.finished_retries import FinishedRetries
+from redbroker.app.handlers.commit.reset_limits import ResetLimits
+from redbroker.app.handlers.commit.skipped_events import SkippedEvents
 from redbroker.app.handlers.deleted_topics import DeletedTopics
-from redbroker.app.handlers.done_notes import DoneNotes
 from redbroker.app.handlers.due_times import DueTimes
-from redbroker.app.handlers.executor import Executor
-from redbroker.app.handlers.finished_retries import FinishedRetries
-from redbroker.app.handlers.group_start import GroupStart
-from redbroker.app.handlers.key_guard import KeyGuard
 from redbroker.app.handlers.key_reporter import KeyReporter
-from redbroker.app.handlers.partition_work import Limits
-from redbroker.app.handlers.processor import RecordProcessor
+from redbroker.app.handlers.order.backlog import NO_OFFSET
+from redbroker.app.handlers.order.executor import Executor
+from redbroker.app.handlers.order.key_guard import KeyGuard
+from redbroker.app.handlers.order.partition_work import Limits
+from redbroker.app.handlers.order.record_loader import LEFT_IN_LOG, RecordLoader
 from redbroker.app.handlers.read_limits import AHEAD_RECORDS_MAX, ReadLimits
-from redbroker.app.handlers.record_loader import LEFT_IN_LOG, RecordLoader
-from redbroker.app.handlers.record_outages import RecordOutages
-from redbroker.app.handlers.reset_limits import ResetLimits
-from redbroker.app.handlers.skipped_events import SkippedEvents
+from redbroker.app.handlers.start.group_start import GroupStart
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX
 from redbroker.app.sending.result_buffer import ResultBuffer

@@ -580,7 +580,7 @@ class Instance:
             import_now(declarer)
         if self._declared.subscriptions:
             import_module("redbroker.app.handlers.runner")
-            import_module("redbroker.app.handlers.orphaned_retries")
+            import_module("redbroker.app.handlers.start.orphaned_retries")
             if not is_kafka(self.connection.settings.storage_url):
                 import_module("re2")  # the engine finds the retry topics of each handler with a pattern
         for part in self._parts:
@@ -623,7 +623,7 @@ class Instance:
 
     async def _check_retry_topics(self) -> None:
         """Log the records in the retry topics of the subscribed topics that no service reads."""
-        from redbroker.app.handlers.orphaned_retries import log_orphaned_retries
+        from redbroker.app.handlers.start.orphaned_retries import log_orphaned_retries
 
         subscribed = []
         for subscription in self._declared.subscriptions:

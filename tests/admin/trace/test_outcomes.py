@@ -121,7 +121,7 @@ async def test_a_dead_letter_behind_a_waiting_record_may_be_handled_again_unless
     valkey: Server, monkeypatch: pytest.MonkeyPatch, is_noted: bool
 ) -> None:
     if not is_noted:
-        monkeypatch.setattr("redbroker.app.handlers.done_notes.DoneNotes._may_write", lambda *_: False)
+        monkeypatch.setattr("redbroker.app.handlers.commit.done_notes.DoneNotes._may_write", lambda *_: False)
     errors = {"before": KeyError, "slow": ValueError, "behind": KeyError}
     successes = []
 

@@ -7,7 +7,7 @@ import pytest
 from redbroker import Connection, RedBroker
 from redbroker.admin.dead_letters.reruns import plan_rerun, rerun
 from redbroker.admin.over_redis import OverRedis
-from redbroker.app.handlers import finished_retries
+from redbroker.app.handlers.commit import finished_retries
 from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic, is_rerun_topic
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.maintenance import Maintenance, load_status

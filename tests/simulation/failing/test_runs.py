@@ -13,7 +13,7 @@ from tests.support.repetitions import long_seeds, quick_and_long
 FAILING = ("--kind", "failing")
 RULE = "app/calls/fault_rule.py"
 WATCH = "app/calls/outage_watch.py"
-WORK = "app/handlers/partition_work.py"
+WORK = "app/handlers/order/partition_work.py"
 NOTE = "engine/rules/done_records.py"
 FAULTS = {
     "each failure counts": (25, Planted("wrong-dead-letter", RULE, "return suspect.is_at_fault", "return True")),

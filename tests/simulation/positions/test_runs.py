@@ -11,12 +11,12 @@ from tests.simulation.test_runs import ROOT
 from tests.support.repetitions import long_seeds, quick_and_long
 
 POSITIONS = ("--kind", "positions")
-PARTS = "app/handlers/batch_parts.py"
-RESETS = "app/handlers/reset_limits.py"
+PARTS = "app/handlers/call/batch_parts.py"
+RESETS = "app/handlers/commit/reset_limits.py"
 SEEK = "admin/groups.py"
 DUE = "engine/groups/due.py"
 UNREAD = "engine/janitor/unread.py"
-NOTES = "app/handlers/done_notes.py"
+NOTES = "app/handlers/commit/done_notes.py"
 JOURNAL = "engine/rules/done_journal.py"
 FAULTS = {
     "done records are due": (2, Planted("wrong-due", DUE, "due=lag.records - lag.done,", "due=lag.records,")),

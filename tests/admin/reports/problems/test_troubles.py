@@ -35,7 +35,7 @@ from redbroker.engine.reports.service_reports import (
 )
 from redbroker.features.jobs.app import runner as job_runner
 from redbroker.security.permissions import Permission
-from tests.app.handlers.test_waiting_partition import Ordered, Registered
+from tests.app.handlers.order.test_waiting_partition import Ordered, Registered
 from tests.support.command import own_process
 from tests.support.servers import Server
 from tests.support.waiting import until

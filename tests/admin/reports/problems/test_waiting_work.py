@@ -24,7 +24,7 @@ from redbroker.engine.reports.service_reports import OutboxState, ServiceReport,
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from redbroker.security.acls import Operation, ResourceType
 from tests.admin.reports.test_dead_letters import bury
-from tests.app.handlers.test_waiting_partition import Ordered, Registered
+from tests.app.handlers.order.test_waiting_partition import Ordered, Registered
 from tests.support.command import command, own_process
 from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.servers import Server, wait_until

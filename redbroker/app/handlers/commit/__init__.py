@@ -1,0 +1,11 @@
+"""Stores what a subscription has done: the offset of each partition, and the notes in its metadata.
+
+commits.py            commits the offsets, and counts the deliveries of unfinished records
+fast_recovery.py      which records share one commit after a member has died
+done_notes.py         keeps the notes of what is done beyond the offset
+own_note.py           describes what is done in a partition; inherited_note.py follows the previous owner's note
+journal_writer.py     stores a note that is too long for the metadata
+skipped_events.py     notes the events that have no handler
+reset_limits.py       notes how far `auto_offset_reset` applies
+finished_retries.py   deletes the records of retry topics that are done
+"""

@@ -1,0 +1,509 @@
+"""Runs the calls of a subscription concurrently, in order per key, and reports which offsets may be committed.
+
+    submit ──► backlog of the partition ──► a task for each call ──► done, in any order
+                  ▲                               │
+                  └──── its key waits ◄─── NotDone┘
+
+Each partition starts a call in turn. One with too many records is full, and the caller pauses it. So a slow handler
+delays no other partition.
+
+A record that waits has no task. So it counts for no limit, it is not stuck, and `remove` does not wait for it.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import heapq
+import itertools
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch
+from redbroker.app.handlers.order.backlog import NO_OFFSET, Backlog, Item, Key
+from redbroker.app.handlers.order.partition_work import Limits, NotDone, PartitionWork
+from redbroker.app.handlers.order.waiting_keys import FindFunction, Streak, Wait
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.types import TopicPartition
+from redbroker.client.clock import Clock
+from redbroker.client.types import ConsumerRecord
+
+
+class WaitingKey(NamedTuple):
+    """A failed record at `offset`, for which `record_count` records wait, including itself."""
+
+    partition: TopicPartition
+    offset: int
+    key: bytes | None
+    since_ms: int
+    attempts: int
+    reason: str
+    record_count: int
+    is_outage: bool
+    backoff_left_ms: int
+
+
+@dataclass(slots=True)
+class Timer:
+    """Looks at a partition again at `due_ms`."""
+
+    due_ms: int
+    task: asyncio.Task[None]
+    is_asleep: bool = False
+
+
+class Executor:
+    """Calls `handle` with the records of one call. They are done when it returns, and some are not after `NotDone`.
+
+    Another exception stops the executor: `submit` and `wait_for_failure` raise it, and its records are not done.
+
+    last_lone_offset  returns the offset up to which the records of a partition run alone
+    orders_all_keys   returns whether a record that waits holds up its whole partition
+    on_full_change    called with a partition that has entered or left `full_partitions`
+    on_wait           called when a key begins or ends to wait
+    on_last_call      called when a call has ended and no other one starts, while released ones still run
+    now_s             measures how long calls take, also if `clock` is that of a test
+    """
+
+    def __init__(
+        self,
+        handle: Callable[[list[ConsumerRecord]], Coroutine[Any, Any, None]],
+        limits: Limits,
+        *,
+        watch: OutageWatch,
+        clock: Clock,
+        last_lone_offset: Callable[[TopicPartition], int] = lambda _: NO_OFFSET,
+        find_function: FindFunction = lambda _: None,
+        orders_all_keys: Callable[[TopicPartition], bool] = lambda _: False,
+        on_full_change: Callable[[TopicPartition], None] = lambda _: None,
+        on_wait: Callable[[], object] = lambda: None,
+        on_last_call: Callable[[], object] = lambda: None,
+        now_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._handle = handle
+        self._limits = limits
+        self._watch = watch
+        self._clock = clock
+        self._last_lone_offset = last_lone_offset
+        self._find_function = find_function
+        self._orders_all_keys = orders_all_keys
+        self._on_full_change = on_full_change
+        self._on_wait = on_wait
+        self._on_last_call = on_last_call
+        self._now_s = now_s
+        self._streak = Streak()
+        self._works: dict[TopicPartition, PartitionWork] = {}
+        self._scheduled: deque[PartitionWork] = deque()
+        self._timers: dict[PartitionWork, Timer] = {}
+        # The records and both start times of each call, the oldest first. Plain tuples: there is one per record.
+        self._running: dict[asyncio.Task[None], tuple[PartitionWork, list[Item], float, float]] = {}
+        self._released: set[asyncio.Task[None]] = set()
+        self._cancelled: set[asyncio.Task[None]] = set()
+        self._changed = asyncio.Event()
+        self._context: contextvars.Context | None = None  # of the task that submits
+        self.partitions = self._works.keys()
+        self.full_partitions: set[TopicPartition] = set()
+        self.failure: BaseException | None = None
+
+    # --- state ---------------------------------------------------------------------------------------------------
+
+    @property
+    def in_flight(self) -> int:
+        """The number of records that are submitted and not done. Of removed partitions, only the running ones."""
+        count = sum(len(work.backlog.unfinished) for work in self._works.values() if not work.is_removed)
+        return count + sum(len(items) for work, items, _, _ in self._running.values() if work.is_removed)
+
+    @property
+    def oldest_s(self) -> float:
+        """How long the longest-running call has been running, in seconds; 0 if none runs."""
+        now_s = self._now_s()
+        return max((now_s - started_s for _, _, started_s, _ in self._running.values()), default=0.0)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call runs or is due."""
+        timers = self._timers.items()
+        return not self._running and all(timer.is_asleep and timer.due_ms > work.now_ms() for work, timer in timers)
+
+    @property
+    def waiting_key_count(self) -> int:
+        """The number of keys whose first record has failed."""
+        return sum(len(work.waiting.waits) for work in self._works.values())
+
+    @property
+    def held_back(self) -> int:
+        """The number of records that are not done because the first one of their key is being retried."""
+        return sum(
+            work.backlog.count_records(key)
+            for work in self._works.values()
+            for key, wait in work.waiting.waits.items()
+            if wait.outcome is FailureOutcome.COUNTS
+        )
+
+    @property
+    def outage_partitions(self) -> set[TopicPartition]:
+        """The partitions with a record that waits for an outage."""
+        return {partition for partition, work in self._works.items() if work.waiting.has_outage}
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a record holds up the other keys of its partition, to keep their order."""
+        return any(work.is_blocked for work in self._works.values())
+
+    def now_ms(self) -> int:
+        """Return the time on the clock of `Wait.since_ms`."""
+        return self._clock.now_ms()
+
+    def is_trial(self, record: ConsumerRecord) -> bool:
+        """Return whether a running record has passed one that it would have to wait for."""
+        work = self._works.get(TopicPartition(record.topic, record.partition))
+        return work is not None and work.is_trial(record.offset)
+
+    def list_waiting(self, limit: int) -> list[WaitingKey]:
+        """Return up to `limit` keys whose first record has failed, those that have waited longest first."""
+        by_partition = map(_describe_waits, self._works.values())
+        return list(itertools.islice(heapq.merge(*by_partition, key=lambda key: key.since_ms), limit))
+
+    def iter_waits(self) -> Iterator[tuple[PartitionWork, Key, Wait]]:
+        """Yield all keys whose first record has failed, in no order, as the arguments of `describe_wait`."""
+        for work in self._works.values():
+            for key, wait in work.waiting.waits.items():
+                yield work, key, wait
+
+    def list_works(self) -> list[PartitionWork]:
+        """Return the work of each partition."""
+        return list(self._works.values())
+
+    def list_running(self) -> list[tuple[asyncio.Task[None], list[ConsumerRecord]]]:
+        """Return the task and the records of each call that has not ended, the oldest first."""
+        return [(task, [item.record for item in items]) for task, (_, items, _, _) in self._running.items()]
+
+    def list_first_waiting(self) -> list[ConsumerRecord]:
+        """Return the first record of each key, or of each partition, that waits for its call."""
+        records = []
+        for work in self._works.values():
+            lines = work.backlog.lines.values() or [work.backlog.ready]
+            records += [line[0].record for line in lines if line]
+        return records
+
+    def get_held_backlogs(self) -> dict[TopicPartition, Backlog]:
+        """Return the backlogs of the partitions in which keys have waited."""
+        return {partition: work.backlog for partition, work in self._works.items() if work.backlog.has_held}
+
+    def find_failed_before(self, record: ConsumerRecord) -> int | None:
+        """Return the offset of an earlier record of the partition that has failed and is not done, or None."""
+        work = self._works.get(TopicPartition(record.topic, record.partition))
+        if work is None or work.backlog.unfinished[0] == record.offset:
+            return None
+        return next((wait.offset for wait in work.waiting.waits.values() if wait.offset < record.offset), None)
+
+    def has_cancelled(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether `remove` has cancelled the task of this call."""
+        return task in self._cancelled
+
+    def committable(self) -> dict[TopicPartition, int]:
+        """Return the offset to commit for each partition with a finished record: every record below it is done."""
+        return _collect_committable(self._works.values())
+
+    def all_done(self, partition: TopicPartition) -> bool:
+        """Return whether every submitted record of this partition is done."""
+        return not self._works[partition].backlog.unfinished
+
+    # --- commands ------------------------------------------------------------------------------------------------
+
+    def add_partition(self, partition: TopicPartition) -> Backlog:
+        """Begin to handle a partition, and return its backlog. That outlasts `remove`, for the last commit."""
+        self._context = contextvars.copy_context()
+        work = self._works[partition] = PartitionWork(
+            partition,
+            self._limits,
+            watch=self._watch,
+            shared_streak=self._streak,
+            clock=self._clock,
+            last_lone_offset=self._last_lone_offset(partition),
+            find_function=self._find_function,
+            orders_all_keys=self._orders_all_keys(partition),
+        )
+        return work.backlog
+
+    def submit(self, partition: TopicPartition, key: Key, record: ConsumerRecord, end_offset: int) -> None:
+        """Queue a record that ends before `end_offset`. It starts when the earlier records of its key are done.
+
+        Raises the exception that has stopped the executor, if there is one.
+        """
+        if self.failure is not None:
+            raise self.failure
+        work = self._works[partition]
+        backlog = work.backlog
+        batch_size = self._limits.batch
+        item = Item(record.offset, key, record)
+        if self._limits.batch_wait_ms:
+            item.arrived_s = self._clock.now_s()
+        backlog.add(item, end_offset)
+        if backlog.has_held:
+            work.note_arrival(item)
+            self._update(work)
+        elif len(backlog.ready) == batch_size:
+            self._update(work)
+        elif len(backlog.ready) == 1:  # a timer even without a wait, so that the rest of this poll joins the batch
+            self._set_timer(work)
+        if len(backlog.unfinished) >= self._limits.in_flight_max and partition not in self.full_partitions:
+            self._update_full(work)
+
+    def release(self) -> bool:
+        """Let the next call start while the caller's task still runs. Return whether one did.
+
+        From now on, that task does not count for the limits. With `keeps_order`, the records of its key still wait for
+        it. Otherwise they start, too, and it must not raise `NotDone`.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        work, items, _, began_s = self._running[task]
+        if not self._limits.keeps_order:
+            work.backlog.overtaken[items[0].offset] = items[0].key
+            self._end_call(work, items, began_s)
+        elif work.backlog.has_held:  # then the outcome of this call decides which record is next
+            return False
+        else:
+            work.free_slot_for_other_keys(items[0])
+        self._released.add(task)
+        earlier_count = len(self._running)
+        assert self._context is not None
+        self._context.copy().run(self._update, work)  # the next call must not inherit what this one has bound
+        return len(self._running) > earlier_count
+
+    def begin_again(self) -> None:
+        """Let the call of the current task count as one that has started now."""
+        task = asyncio.current_task()
+        assert task is not None
+        work, items, _, began_s = self._running.pop(task)
+        self._running[task] = work, items, self._now_s(), began_s
+
+    def restart_call_timer(self) -> None:
+        """Let `oldest_s` count the current task from now on. It keeps its position in `list_running`."""
+        task = asyncio.current_task()
+        assert task is not None
+        work, items, _, began_s = self._running[task]
+        self._running[task] = work, items, self._now_s(), began_s
+
+    def limit_reading(self, partitions: Collection[TopicPartition]) -> None:
+        """Let exactly these partitions be full whatever they contain."""
+        for partition, work in self._works.items():
+            work.is_limited = partition in partitions
+            self._update_full(work)
+
+    def run_soon(self, partition: TopicPartition, offset: int) -> bool:
+        """End the wait of a failed record. Return False if no such record waits."""
+        work = self._works.get(partition)
+        if work is None:
+            return False
+        for key, wait in work.waiting.waits.items():
+            if wait.offset == offset:
+                self.run_keys_soon([(work, key)])
+                return True
+        return False
+
+    def run_keys_soon(self, keys: Iterable[tuple[PartitionWork, Key]]) -> None:
+        """End the waits of these keys, unless their records run already."""
+        works = set()
+        for work, key in keys:
+            work.waiting.probe(key)
+            works.add(work)
+        for work in works:
+            self._update(work)
+
+    async def wait_for_failure(self) -> None:
+        """Wait until a call fails, and raise its exception."""
+        while self.failure is None:
+            await self._wait_for_change()
+        raise self.failure
+
+    async def remove(self, partitions: Collection[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
+        """Stop handling these partitions, and return the offset to commit for each.
+
+        Calls that have started may finish within `drain_s`, then they are cancelled.
+        """
+        works = {self._works[partition] for partition in partitions if partition in self._works}
+        for work in works:
+            work.stop(drains=drain_s > 0)
+        timers = [self._timers.pop(work).task for work in works & self._timers.keys()]
+        for timer in timers:
+            timer.cancel()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(drain_s):
+                while self._list_tasks(works) or (self.failure is None and any(work.choose() for work in works)):
+                    await self._wait_for_change()
+        for work in works:
+            work.stop(drains=False)
+        late_tasks = self._list_tasks(works)
+        self._cancelled.update(late_tasks)
+        await cancel_and_wait(*late_tasks, *timers)
+        for work in works:
+            self._works.pop(work.partition, None)
+            self.full_partitions.discard(work.partition)
+        self._forget_failures(works)
+        return _collect_committable(works)
+
+    async def close(self, drain_s: float) -> dict[TopicPartition, int]:
+        """Stop all partitions, let running calls finish within `drain_s`, and return the offsets to commit."""
+        return await self.remove(list(self._works), drain_s)
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _update(self, work: PartitionWork) -> None:
+        """Act on a change of a partition: start calls, set its timer, and note whether it is full."""
+        self._schedule(work)
+        self._start_calls()
+        if work.backlog.has_held or self._limits.batch > 1:
+            self._set_timer(work)
+            self._update_full(work)
+        elif work.partition in self.full_partitions:
+            self._update_full(work)
+
+    def _update_full(self, work: PartitionWork) -> None:
+        was_full = work.partition in self.full_partitions
+        if work.is_full(was_full=was_full) != was_full and not work.is_removed:
+            self.full_partitions ^= {work.partition}
+            self._on_full_change(work.partition)
+
+    def _schedule(self, work: PartitionWork) -> None:
+        """Let a partition wait for its turn, if it may be able to start a call."""
+        if not work.is_scheduled and work.may_start():
+            work.is_scheduled = True
+            self._scheduled.append(work)
+
+    def _start_calls(self) -> None:
+        """Start one call for each scheduled partition in turn, until `concurrency` run or none is scheduled."""
+        while self._scheduled and self.failure is None:
+            if len(self._running) - len(self._released) >= self._limits.concurrency:
+                return
+            work = self._scheduled.popleft()
+            work.is_scheduled = False
+            first = work.choose()
+            if first is None:
+                self._set_timer(work)
+                continue
+            items = work.begin_call(first)
+            loop = asyncio.get_running_loop()
+            handle = self._handle if loop.get_task_factory() is None else self._handle_when_stored
+            task = loop.create_task(handle([item.record for item in items]))
+            self._running[task] = work, items, self._now_s(), self._clock.now_s()
+            task.add_done_callback(self._on_task_ended)
+            if self._limits.parallel > 1:
+                self._schedule(work)
+
+    async def _handle_when_stored(self, records: list[ConsumerRecord]) -> None:
+        """Call `handle` once the current task is in `_running`. An eager task factory runs it before that."""
+        if asyncio.current_task() not in self._running:
+            await asyncio.sleep(0)
+        await self._handle(records)
+
+    def _on_task_ended(self, task: asyncio.Task[None]) -> None:
+        """Note which records of a call are done, and start more."""
+        work, items, _, began_s = self._running.pop(task)
+        was_released = task in self._released
+        has_ended_early = was_released and not self._limits.keeps_order
+        self._released.discard(task)
+        self._cancelled.discard(task)
+        self._changed.set()
+        if task.cancelled():  # the next owner of the partition handles its records again
+            if not has_ended_early:
+                work.free_slot(items)
+        elif (error := task.exception()) is not None and not isinstance(error, NotDone):
+            self.failure = self.failure or error
+        elif done_items := items if has_ended_early else self._end_call(work, items, began_s, error):
+            work.backlog.finish(done_items)
+        earlier_count = len(self._running)
+        self._update(work)
+        if self._released and not was_released and len(self._running) == earlier_count:
+            self._on_last_call()
+
+    def _end_call(
+        self, work: PartitionWork, items: list[Item], began_s: float, not_done: NotDone | None = None
+    ) -> list[Item]:
+        wait_count = len(work.waiting.waits)
+        done_items = work.end_call(items, began_s, not_done)
+        if len(work.waiting.waits) != wait_count:
+            self._on_wait()
+        return done_items
+
+    def wake_suspects(self, keys: list[Any]) -> None:
+        """Let suspects run again. Call it with the keys that `OutageWatch` gives to its `on_due`."""
+        works = {}
+        for partition, key in keys:
+            work = works[partition] = self._works[partition]
+            work.waiting.wake(key, is_cleared=self._watch.is_cleared((partition, key)))
+        for work in works.values():  # not now: new tasks would inherit the context of the call that has succeeded
+            asyncio.get_running_loop().call_soon(self._update, work, context=self._context)
+
+    def _set_timer(self, work: PartitionWork) -> None:
+        """Make sure that a partition is looked at again when something in it is due."""
+        work.waiting.plan_round(work.now_ms())
+        due_ms = work.compute_due_ms()
+        timer = self._timers.get(work)
+        if timer is not None and timer.due_ms == due_ms:
+            return
+        if timer is not None:
+            self._timers.pop(work).task.cancel()
+        if due_ms is not None and self.failure is None:
+            self._timers[work] = Timer(due_ms, asyncio.create_task(self._update_when_due(work)))
+
+    async def _update_when_due(self, work: PartitionWork) -> None:
+        """Sleep until the timer of a partition is due, and act. This is `Timer.task`."""
+        if work not in self._timers:  # an eager task factory runs this before the timer is stored
+            await asyncio.sleep(0)
+        timer = self._timers[work]
+        timer.is_asleep = True
+        while (left_ms := timer.due_ms - work.now_ms()) > 0:
+            await self._clock.sleep(left_ms / 1000)
+        can_serve = bool(work.waiting.away_keys) and await self._watch.can_serve()
+        del self._timers[work]
+        work.waiting.advance(work.now_ms(), self._list_accused(work.partition), can_serve=can_serve)
+        self._update(work)
+
+    def _list_accused(self, partition: TopicPartition) -> Iterator[Key]:
+        keys: list[Any] = self._watch.list_accused()
+        yield from (key for key_partition, key in keys if key_partition == partition)
+
+    def _forget_failures(self, works: Collection[PartitionWork]) -> None:
+        partitions = {work.partition for work in works}
+        keys: list[Any] = list(self._watch.failed_keys)
+        for partition, key in keys:
+            if partition in partitions:
+                self._watch.forget((partition, key))
+        if any(work.waiting.waits for work in works):
+            self._on_wait()
+
+    def _list_tasks(self, works: Collection[PartitionWork]) -> list[asyncio.Task[None]]:
+        return [task for task, (work, _, _, _) in self._running.items() if work in works]
+
+    async def _wait_for_change(self) -> None:
+        """Wait until a call has ended."""
+        self._changed.clear()
+        await self._changed.wait()
+
+
+def _collect_committable(works: Collection[PartitionWork]) -> dict[TopicPartition, int]:
+    offsets = {work.partition: work.backlog.committable for work in works}
+    return {partition: offset for partition, offset in offsets.items() if offset != NO_OFFSET}
+
+
+def _describe_waits(work: PartitionWork) -> Iterator[WaitingKey]:
+    for key, wait in work.waiting.waits.items():
+        yield describe_wait(work, key, wait)
+
+
+def describe_wait(work: PartitionWork, key: Key, wait: Wait) -> WaitingKey:
+    return WaitingKey(
+        partition=work.partition,
+        offset=wait.offset,
+        key=key if isinstance(key, bytes) else None,
+        since_ms=wait.since_ms,
+        attempts=wait.attempts,
+        reason=wait.reason,
+        record_count=work.backlog.count_records(key),
+        is_outage=wait.outcome is not FailureOutcome.COUNTS,
+        backoff_left_ms=max(0, wait.due_ms - work.now_ms()),
+    )

@@ -1,0 +1,9 @@
+"""What a subscription checks and does about its group before it reads.
+
+group_start.py        runs the steps below, except the last one
+former_name.py        `formerly=`: takes over the work of the group's old name
+new_group.py          says how many old records a new group is about to handle
+forgotten_rename.py   notices that the same handler has read the topic under another name
+renamed_group.py      notices that an operator has renamed the group
+orphaned_retries.py   finds records that wait for a retry and that no service reads
+"""

@@ -1,0 +1,96 @@
+"""Finds records that wait for a retry and that no service reads.
+
+That happens when its group was renamed, or when it has a login without a permission on the retry topics.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from redbroker.app.handlers.start.renamed_group import list_linked_names
+from redbroker.base.command_lines import format_command
+from redbroker.base.retry_topics import list_retry_stems, may_be_stem
+from redbroker.base.types import TopicPartition
+from redbroker.base.units import format_count
+from redbroker.engine.groups.lag import find_first_unread_offset
+from redbroker.engine.log.log import Bounds
+
+if TYPE_CHECKING:
+    from redbroker.engine.interface import ClientEngine
+    from redbroker.engine.metadata.topic import Topic
+
+
+log = logging.getLogger(__name__)
+
+
+async def log_orphaned_retries(engine: ClientEngine, subscriptions: Collection[tuple[str, str]]) -> None:
+    """Log each group without members that has unread records in retry topics.
+
+    That is a warning only for a group of this service. Another one may be stopped for a moment, and if its retries stay
+    unread, it is on the list of problems.
+
+    Also log an error for retry topics that this login may not read. `subscriptions` are pairs of topic and group; only
+    retry topics of these topics are checked. A stem is the name of a retry topic without `.retry-N`.
+    """
+    for source, group in subscriptions:
+        for problem in await engine.hidden_retries(source, group):
+            log.error("Group %r: %s", group, problem)
+    topics_by_stem = _group_retry_topics(engine)
+    subscribed_stems: set[str] = set()
+    for source, group in subscriptions:
+        subscribed_stems.update(list_retry_stems(source, group))
+    other_stems = topics_by_stem.keys() - subscribed_stems
+    suspect_sources = set()
+    for source, _ in subscriptions:
+        if any(may_be_stem(stem, source) for stem in other_stems):
+            suspect_sources.add(source)
+    if not suspect_sources:
+        return
+    renames = await engine.load_renames()
+    for source, group in subscriptions:
+        for name in list_linked_names(renames, source, group):  # the group takes over their retries
+            subscribed_stems.update(list_retry_stems(source, name))
+    empty_groups = await engine.groups.list(states=["Empty"])
+    # A group of this service is empty until its members have joined. But it may no longer read one of its topics.
+    group_names = [empty_group.name for empty_group in empty_groups]
+    own_groups = {group for _, group in subscriptions}
+    for source in sorted(suspect_sources):
+        for group in group_names:
+            unread_count = 0
+            for stem in list_retry_stems(source, group) - subscribed_stems:
+                for topic in topics_by_stem.get(stem, ()):
+                    unread_count += await _count_unread(engine, group, topic)
+            if unread_count:
+                log.log(
+                    logging.WARNING if group in own_groups else logging.INFO,
+                    "Group %r has %s of %s, and no member reads that topic. If the group was renamed, no service"
+                    " handles its retries. Fix: add formerly=%r beside its new name, or move them with `%s`.",
+                    group,
+                    format_count(unread_count, "waiting retry record"),
+                    source,
+                    group,
+                    format_command("group rename", group, "NEW_NAME", options=["--retries-only"]),
+                )
+
+
+def _group_retry_topics(engine: ClientEngine) -> dict[str, list[Topic]]:
+    """Return all retry topics of the cluster, by the part of their name before `.retry-N`."""
+    topics_by_stem: defaultdict[str, list[Topic]] = defaultdict(list)
+    for name, topic in engine.topics.all().items():
+        stem, separator, _ = name.rpartition(".retry-")
+        if separator:
+            topics_by_stem[stem].append(topic)
+    return topics_by_stem
+
+
+async def _count_unread(engine: ClientEngine, group: str, topic: Topic) -> int:
+    """Return the number of records after the group's committed offsets. Unavailable partitions count as 0."""
+    partitions = [TopicPartition(topic.name, index) for index in range(topic.partitions)]
+    committed = await engine.offsets.fetch(group, partitions)
+    all_bounds = await engine.log.bounds([(topic, index) for _, index in partitions], fail_fast=True)
+    unread_count = 0
+    for partition, bounds in zip(partitions, all_bounds, strict=True):
+        if isinstance(bounds, Bounds):
+            unread_count += bounds.high_watermark - find_first_unread_offset(committed[partition], bounds)
+    return unread_count

@@ -1,0 +1,100 @@
+"""Owners of a partition write journals while they read and finish records. The referee is a set of offsets."""
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from redbroker.app.handlers.commit import journal_writer
+from redbroker.app.handlers.commit.inherited_note import InheritedNote
+from redbroker.app.handlers.commit.journal_writer import JournalWriter
+from redbroker.app.handlers.commit.own_note import OwnNote
+from redbroker.app.handlers.order.backlog import Backlog, Item
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.types import ConsumerRecord
+from redbroker.engine.groups.offsets import Committed
+from redbroker.engine.rules.done_journal import parse_pointer
+from redbroker.engine.rules.group_position import GroupPosition
+from tests.support.reading import FIRST
+
+pytestmark = pytest.mark.slow
+
+END = 400
+
+
+class Journals:
+    """Journals in memory. During an append, records finish. Some appends fail, before or after they are stored."""
+
+    def __init__(self, dice: random.Random) -> None:
+        self.dice = dice
+        self.entries: dict[str, list[bytes]] = {}
+        self.meanwhile = lambda: None
+
+    async def append(self, _group, _partition, name: str, index: int, entry: bytes) -> bool:
+        self.meanwhile()
+        outcome = self.dice.choices(["stored", "lost", "unconfirmed"], [10, 1, 1])[0]
+        if outcome != "lost":
+            assert len(self.entries.setdefault(name, [])) == index
+            self.entries[name].append(entry)
+        if outcome != "stored":
+            raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, "away")
+        return True
+
+    async def load(self, _group, _partition, name: str, count: int) -> list[bytes]:
+        return self.entries[name][:count]
+
+
+async def own_partition(journals: Journals, commit: Committed, committed_done: set[int]) -> tuple[Committed, set[int]]:
+    """Work as one owner, and check each note. Return the last commit, and what is done by it."""
+    dice = journals.dice
+    backlog = Backlog(is_parallel=False)
+    commits = SimpleNamespace(get_leader_epoch=lambda _: -1)
+    inherited = InheritedNote("g", FIRST, commit, commits=commits, journals=journals, skipped_events=None)
+    writer = JournalWriter(journals, "g", FIRST, backlog)
+    done = set(committed_done)
+    running: list[Item] = []
+    position = 0
+
+    def finish_some() -> None:
+        for item in dice.sample(running, min(len(running), dice.randrange(8))):
+            running.remove(item)
+            backlog.finish([item])
+            done.add(item.offset)
+
+    journals.meanwhile = finish_some
+    for _ in range(dice.randrange(1, 25)):
+        first = max(0, backlog.read_end)
+        for offset in range(first, min(END, first + dice.randrange(1, 40))):
+            record = ConsumerRecord("orders", 0, offset, 0, None, None)
+            if await inherited.contains(record):
+                backlog.pass_over(offset + 1)
+            else:
+                running.append(Item(offset, None, record))
+                backlog.add(running[-1], offset + 1)
+        finish_some()
+        note = OwnNote(backlog, inherited, leader_epoch=-1, first_skips={}, position_min=position)
+        position = note.position
+        noted_done = set(done)
+        try:
+            pointer = await writer.write(note)
+        except KafkaError:
+            continue
+        commit = Committed(0, -1, pointer.format(0))
+        committed_done = noted_done
+        assert parse_pointer(0, commit.metadata) == pointer
+        stored = GroupPosition.parse(0, commit.metadata, journals.entries[pointer.name])
+        assert {offset for offset in range(END) if stored.is_done(offset, None)} == noted_done
+        assert all(writer.contains(offset, None) == (offset in noted_done) for offset in range(backlog.read_end))
+        open_offsets = set(range(pointer.end)) - noted_done
+        assert (pointer.first_open, pointer.open_count) == (min(open_offsets, default=pointer.end), len(open_offsets))
+    return commit, committed_done
+
+
+@pytest.mark.parametrize("seed", range(30))
+async def test_each_commit_has_exactly_the_done_records(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_writer, "CHANGE_BYTES_MIN", 1_000)
+    journals = Journals(random.Random(seed))
+    commit = Committed(0)
+    done: set[int] = set()
+    for _ in range(5):
+        commit, done = await own_partition(journals, commit, done)
