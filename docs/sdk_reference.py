@@ -20,7 +20,7 @@ PARTS = {
     "jobs": ("Queues and jobs", "queues.md", r"SoftTimeout|\.jobs\."),
     "streams": ("Streams and tables", "streams.md", r"\.streams\.|WindowedKey"),
     "schemas": ("Schemas", "schemas.md", r"\.schemas\."),
-    "app": ("Apps, topics and handlers", "sdk.md", r"\.app\.|\.outbox\.|tracing|History"),
+    "app": ("Apps, topics and handlers", "sdk.md", r"\.app\.(?!wiring)|\.outbox\.|tracing|History"),
     "clients": ("Producer, Consumer and Admin", "clients.md", r""),
 }
 """Title and guide of each page. A class is on the first page whose pattern is in its module or name."""

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.version import VERSION
 
 if TYPE_CHECKING:
-    from redbroker.admin.client import Admin as Admin
     from redbroker.app.app import RedBroker as RedBroker
     from redbroker.app.calls.context import Context as Context
     from redbroker.app.calls.log_fields import add_log_fields as add_log_fields
@@ -17,12 +16,14 @@ if TYPE_CHECKING:
     from redbroker.app.handlers.batch_context import BatchContext as BatchContext
     from redbroker.app.handlers.batch_context import BatchRecord as BatchRecord
     from redbroker.app.retries import Retry as Retry
+    from redbroker.app.wiring.admin import Admin as Admin
+    from redbroker.app.wiring.connection import Connection as Connection
+    from redbroker.app.wiring.consumer import Consumer as Consumer
+    from redbroker.app.wiring.producer import Producer as Producer
     from redbroker.base.errors import ErrorCode as ErrorCode
     from redbroker.base.errors import KafkaError as KafkaError
     from redbroker.base.types import TopicPartition as TopicPartition
-    from redbroker.client.connection import Connection as Connection
     from redbroker.client.consumer.config import RebalanceListener as RebalanceListener
-    from redbroker.client.consumer.consumer import Consumer as Consumer
     from redbroker.client.errors import Aborted as Aborted
     from redbroker.client.errors import BufferFullError as BufferFullError
     from redbroker.client.errors import DeliveryError as DeliveryError
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from redbroker.client.errors import Fenced as Fenced
     from redbroker.client.errors import SerializationError as SerializationError
     from redbroker.client.producer.delivery import Delivery as Delivery
-    from redbroker.client.producer.producer import Producer as Producer
     from redbroker.client.types import ConsumerRecord as ConsumerRecord
     from redbroker.client.types import OffsetAndMetadata as OffsetAndMetadata
     from redbroker.client.types import Sent as Sent
@@ -64,13 +64,13 @@ __version__ = VERSION
 
 MODULE_BY_NAME = {
     "Aborted": "redbroker.client.errors",
-    "Admin": "redbroker.admin.client",
+    "Admin": "redbroker.app.wiring.admin",
     "Avro": "redbroker.features.schemas.avro",
     "BatchContext": "redbroker.app.handlers.batch_context",
     "BatchRecord": "redbroker.app.handlers.batch_context",
     "BufferFullError": "redbroker.client.errors",
-    "Connection": "redbroker.client.connection",
-    "Consumer": "redbroker.client.consumer.consumer",
+    "Connection": "redbroker.app.wiring.connection",
+    "Consumer": "redbroker.app.wiring.consumer",
     "ConsumerRecord": "redbroker.client.types",
     "Context": "redbroker.app.calls.context",
     "Delivery": "redbroker.client.producer.delivery",
@@ -89,7 +89,7 @@ MODULE_BY_NAME = {
     "KafkaError": "redbroker.base.errors",
     "KeyContext": "redbroker.features.streams.run.operators.process",
     "OffsetAndMetadata": "redbroker.client.types",
-    "Producer": "redbroker.client.producer.producer",
+    "Producer": "redbroker.app.wiring.producer",
     "Protobuf": "redbroker.features.schemas.protobuf",
     "RebalanceListener": "redbroker.client.consumer.config",
     "RedBroker": "redbroker.app.app",

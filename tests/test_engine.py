@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.assembly import new_cluster_id
 from redbroker.engine.health.outage import Outage
 from redbroker.engine.log.log import Append, Read
@@ -31,16 +31,16 @@ pytestmark = pytest.mark.slow
 
 async def test_the_cluster_id_is_created_once(valkey):
     settings = Settings(storage_url=valkey.unix_url)
-    async with Engine.open(settings) as one, Engine.open(settings) as two:
+    async with open_engine(settings) as one, open_engine(settings) as two:
         assert one.cluster_id == two.cluster_id
         assert re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_-]{21}", one.cluster_id)
-    async with Engine.open(Settings(storage_url=valkey.unix_url, cluster_id="mine")) as named:
+    async with open_engine(Settings(storage_url=valkey.unix_url, cluster_id="mine")) as named:
         assert named.cluster_id == "mine"
 
 
 async def test_changes_of_topics_and_workers_reach_other_processes_at_once(valkey):
     settings = Settings(storage_url=valkey.unix_url, metadata_refresh_ms=60_000, worker_heartbeat_ms=60_000)
-    async with Engine.open(settings) as one, Engine.open(settings) as two:
+    async with open_engine(settings) as one, open_engine(settings) as two:
         await one.workers.register("h", 1)
         topic = await one.topics.create("orders")
         await until(lambda: two.topics.get("orders") == topic)
@@ -53,7 +53,7 @@ async def test_changes_of_topics_and_workers_reach_other_processes_at_once(valke
 
 
 async def test_a_new_topic_has_partitions_and_a_deleted_one_has_none(valkey):
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         topic = await engine.topics.create("orders", 3)
         assert valkey.command("EXISTS", *(f"rb:{{orders:{n}}}:state" for n in range(3))) == 3
         assert await records_in(engine, "orders") == 0
@@ -63,7 +63,7 @@ async def test_a_new_topic_has_partitions_and_a_deleted_one_has_none(valkey):
 
 
 async def test_redis_7_runs_every_script_of_topics_and_workers(redis7):
-    async with Engine.open(Settings(storage_url=redis7.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=redis7.unix_url)) as engine:
         await engine.workers.register("h", 1)
         await engine.workers.refresh()
         await engine.topics.create("a.b", 2, {"retention.ms": "5"})
@@ -78,7 +78,7 @@ async def test_redis_7_runs_every_script_of_topics_and_workers(redis7):
 
 async def test_a_cluster_distributes_partitions_and_stores_metadata_in_one_slot(cluster):
     settings = Settings(storage_url=cluster.url)
-    async with Engine.open(settings) as one, Engine.open(settings) as two:
+    async with open_engine(settings) as one, open_engine(settings) as two:
         assert one.durability.copies_default == 2  # a master and its replica
         await one.workers.register("h", 1)
         topic = await one.topics.create("orders", 12)
@@ -93,7 +93,7 @@ async def test_a_cluster_distributes_partitions_and_stores_metadata_in_one_slot(
 
 
 async def test_producer_ids_grow_and_fit_63_bits(valkey):
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         ids = [engine.new_producer_id() for _ in range(1_000)]
     assert ids == sorted(set(ids))
     assert 0 < ids[0] < 2**63
@@ -102,12 +102,12 @@ async def test_producer_ids_grow_and_fit_63_bits(valkey):
 
 async def test_an_embedded_engine_stores_its_data_and_stops_its_server(tmp_path):
     settings = Settings(storage_url=f"embedded:{tmp_path / 'data'}")
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         topic = await engine.topics.create("orders")
         cluster_id = engine.cluster_id
         assert engine.risks == []
     assert not (tmp_path / "data" / "valkey.sock").exists()
-    async with Engine.open(settings) as engine, Engine.open(settings) as other:
+    async with open_engine(settings) as engine, open_engine(settings) as other:
         assert engine.topics.get("orders") == other.topics.get("orders") == topic
         assert engine.cluster_id == cluster_id
     assert not (tmp_path / "data" / "valkey.sock").exists()
@@ -116,7 +116,7 @@ async def test_an_embedded_engine_stores_its_data_and_stops_its_server(tmp_path)
 async def test_a_cancelled_engine_stops_its_server_too(tmp_path):
     settings = Settings(storage_url=f"embedded:{tmp_path / 'data'}")
     with anyio.CancelScope() as scope:
-        async with Engine.open(settings):
+        async with open_engine(settings):
             scope.cancel()
             await anyio.sleep(1)
     assert not (tmp_path / "data" / "valkey.sock").exists()
@@ -124,7 +124,7 @@ async def test_a_cancelled_engine_stops_its_server_too(tmp_path):
 
 async def test_an_embedded_engine_survives_the_death_of_its_server(tmp_path):
     settings = Settings(storage_url=f"embedded:{tmp_path / 'data'}", storage_retry_ms=5_000)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await engine.topics.create("before")
         pid = int(re.search(rb"process_id:(\d+)", (await on_masters(engine.storage, "INFO", "server"))[0][1])[1])
         await on_masters(engine.storage, "CONFIG", "SET", "appendfsync", "always")
@@ -143,13 +143,13 @@ async def test_a_full_server_can_be_opened_read_and_trimmed(binary):
 
     with Server(binary=binary) as server:
         settings = Settings(storage_url=server.url, num_partitions=1)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             topic = await engine.topics.create("orders")
             for offset in range(20):
                 assert (await put(500_000)).base_offset == offset
         server.command("HSET", "rb:{orders:0}:state", "rid", "0" * 40)  # as after a failover
         server.command("CONFIG", "SET", "maxmemory", 9_000_000)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             await engine.workers.register("127.0.0.1", 9092)
             assert (await put(1)).code == ErrorCode.KAFKA_STORAGE_ERROR
             [read] = await engine.log.read([Read(topic, 0, 7, 1000)], max_bytes=1000)
@@ -164,12 +164,12 @@ async def test_a_full_server_can_be_opened_read_and_trimmed(binary):
 
 
 async def test_opening_is_quick(tmp_path):
-    async with Engine.open(Settings(storage_url=f"embedded:{tmp_path / 'data'}")):
+    async with open_engine(Settings(storage_url=f"embedded:{tmp_path / 'data'}")):
         pass  # everything is imported now
 
     async def measure_opening():
         started = time.perf_counter()
-        async with Engine.open(Settings(storage_url=f"embedded:{tmp_path / 'data'}")):
+        async with open_engine(Settings(storage_url=f"embedded:{tmp_path / 'data'}")):
             return time.perf_counter() - started
 
     await at_best_within(2, measure_opening)  # about 0.06 s

@@ -9,9 +9,9 @@ from typing import Any
 
 from bench.clients import PARTITIONS, run
 from bench.frames import record_batch
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 
 CALLERS = 32
 WARM_UP_SECONDS = 0.5
@@ -19,7 +19,7 @@ WARM_UP_SECONDS = 0.5
 
 async def appends(storage: str, seconds: float, record_bytes: int) -> dict[str, Any]:
     """Run the callers for a warm-up and for the measurement."""
-    async with Engine.open(Settings.load(storage_url=storage)) as engine:
+    async with open_engine(Settings.load(storage_url=storage)) as engine:
         topic = await engine.topics.create("appends", PARTITIONS)
         batch = record_batch(b"x" * record_bytes, 1)
         done = 0

@@ -8,8 +8,8 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from bench.clients import READY_SECONDS_MAX, run
 from bench.clients.produce import produce
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 
 COPY_SECONDS_MAX = 120.0
 TIERED = {"remote.storage.enable": "true", "local.retention.ms": "1000"}
@@ -25,7 +25,7 @@ def alter(bootstrap: str, topic: str, configs: dict[str, str]) -> None:
 
 async def copied(storage: str, topic: str) -> None:
     """Return when Redis has no records of the topic any more."""
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         found = engine.topics.get(topic)
         assert found is not None
         partitions = [engine.log.partitions.get(found, number) for number in range(found.partitions)]

@@ -15,6 +15,7 @@ from redbroker.engine.log.log import Append
 from redbroker.settings.config import Settings
 from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import Record, build_batch
+from tests.support.any_release import open_engine
 
 TOPICS = 50
 PARTITIONS = 6
@@ -26,7 +27,7 @@ STEP = Budget(seconds=0.02)
 
 async def trace(storage: str, records: int, batch_records: int, codec: str = "none") -> dict[str, Any]:
     """Trace the oldest order, which is in each topic. Return the seconds until it is found, and until all is read."""
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         await fill_topics(engine, records // TOPICS, batch_records, codec)
         cluster = OverRedis(engine)
         began_s = time.perf_counter()

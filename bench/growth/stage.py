@@ -10,6 +10,7 @@ from typing import Any
 
 from bench.contenders import Running, worker_on
 from redbroker import __version__
+from redbroker.app.wiring.engine import open_engine
 from redbroker.client.remote.channel import Channel
 from redbroker.engine import Engine
 from redbroker.engine.metadata.topic import Topic
@@ -89,5 +90,5 @@ async def a_stage(storage: Running, size: int, worker: Mapping[str, str] | None)
         channel = await Channel.open(host, int(port))
         stack.callback(channel.close)
         await channel.load_api_versions(__version__)
-        engine = await stack.enter_async_context(Engine.open(Settings(storage_url=url)))
+        engine = await stack.enter_async_context(open_engine(Settings(storage_url=url)))
         yield Stage(url, engine, list(running.pids.values()), stack, size, channel, running.bootstrap)

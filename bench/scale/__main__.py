@@ -26,6 +26,7 @@ from bench.contenders import valkey_binary
 from bench.frames import compact, flexible_request
 from bench.scale.masters import Load, Master, cluster
 from bench.servers import resident_megabytes
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.quotas import EXCHANGE_S
 from redbroker.broker.server import serving
@@ -75,7 +76,7 @@ class Simulation:
     async def fill(self) -> None:
         """Store the topics, groups, transactional ids and other workers."""
         sizes = self._sizes
-        async with Engine.open(self._settings) as engine:
+        async with open_engine(self._settings) as engine:
             await each_of(range(1, sizes.workers), lambda number: self._register(engine, number))
             for number in range(max(1, sizes.partitions // TOPIC_PARTITIONS)):
                 await engine.topics.create(f"topic-{number}", TOPIC_PARTITIONS)
@@ -85,7 +86,7 @@ class Simulation:
 
     async def worker(self) -> None:
         """Measure a worker."""
-        async with Engine.open(self._settings) as engine, serving(engine, self._settings) as server:
+        async with open_engine(self._settings) as engine, serving(engine, self._settings) as server:
             async with self._step("start, first round of retention", engine):
                 await asyncio.gather(engine.janitor.trim(), asyncio.sleep(SETTLE_S))
             await self._idle("idle worker, per second", engine)
@@ -114,7 +115,7 @@ class Simulation:
 
     async def app(self) -> None:
         """Measure a process that uses the SDK."""
-        async with Engine.open(self._settings) as engine:
+        async with open_engine(self._settings) as engine:
             await asyncio.sleep(SETTLE_S)
             await self._idle("idle app, per second", engine)
 

@@ -15,7 +15,7 @@ import uvloop
 from bench.contenders import REDBROKER, Contender, Running
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from bench.servers import Server, ask_api_versions
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import make_user_field
@@ -54,7 +54,7 @@ async def add_user(settings: Settings) -> None:
     acl = AclBinding(
         ResourceType.TOPIC, PatternType.PREFIXED, TOPIC, principal, "*", Operation.ALL, PermissionType.ALLOW
     )
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         users = {make_user_field(mechanism, USER): derive(mechanism, PASSWORD).pack()}
         await engine.security.change(users=users, acls={acl.pack(): ""})
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Unpack, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Self, Unpack, cast
 from uuid import UUID
 
 from redbroker.admin import groups, topics
@@ -106,34 +106,10 @@ class ClusterDescription:
 
 
 class Admin:
-    """Manages topics and groups, with the same safety rules as the `redbroker` command and the console.
+    """Manages topics and groups. Users get its subclass `redbroker.Admin`, whose docstring explains it."""
 
-    `storage` is a URL, or a `Connection` to share. Nothing connects before `async with`; outside of it, methods raise
-    RuntimeError. They raise `KafkaError` if they fail, and its `code` is the name in capitals in each description.
-
-    A change that would damage data raises POLICY_VIOLATION, unless you pass `force=True`. What a change does to jobs or
-    streams is logged as a warning. All methods:
-
-        async with Admin("redis://localhost:6379") as admin:
-            await admin.create_topic("orders", 6, {"retention.ms": "604800000"}, if_not_exists=True)
-            await admin.add_partitions("orders", 12)
-            await admin.alter_configs("orders", {"retention.bytes": "1000000000"})
-            await admin.configs("orders")  # {"retention.bytes": …, "retention.ms": …}
-            for partition in (await admin.describe_topic("orders")).partitions:
-                print(partition.start, partition.end)
-            await admin.trim({TopicPartition("orders", 0): "end"})  # deletes all present records
-            await admin.list_topics(), await admin.list_groups(), await admin.describe_cluster()
-
-            await admin.seek("billing", {TopicPartition("orders", 0): "start"})
-            print((await admin.describe_group("billing")).lag_records, await admin.offsets("billing"))
-            await admin.delete_group("billing")
-            await admin.delete_topic("orders")
-
-    With `kafka://`, results have only the topics, groups and configs that the login may see, and `risks` is empty.
-    `force` cannot trim a compacted topic. With "end", a queue keeps its delayed jobs, and a warning says so.
-    The offsets of a queue have no `leader_epoch`.
-    On Apache Kafka, `nbytes` is -1, `lag_records` counts offsets instead of records, and `workers` are its brokers.
-    """
+    _connection_class: ClassVar[type[Connection] | None] = None
+    """What it creates if it gets no `Connection` to share. Without one, it can only share."""
 
     def __init__(
         self,
@@ -141,10 +117,12 @@ class Admin:
         config: Mapping[str, Any] | None = None,
         **settings: Unpack[ConnectionSettings],
     ) -> None:
-        self.config, self._connection, self._shared = configure_client(AdminConfig, storage, config, settings)
+        self.config, self._connection, self._shared = configure_client(
+            AdminConfig, self._connection_class, storage, config, settings
+        )
         self._stack: contextlib.AsyncExitStack | None = None
 
-    async def __aenter__(self) -> Admin:
+    async def __aenter__(self) -> Self:
         if self._stack is not None:
             raise RuntimeError("This admin client is open already.")
         preload_reading()

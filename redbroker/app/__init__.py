@@ -11,7 +11,7 @@ values/                 the types of topics: their encodings and checks, and sev
 sending/                how records reach the producer: from handlers, threads and other event loops
 topics/                 creates topics, and connects their schemas
 config.py, retries.py   the settings, and `Retry`
-wiring.py               the few calls from these folders into features
+wiring/                 puts the core and the features together
 
 Queues, streams, the outbox and schemas are in `redbroker.features`, and are imported only by an app that declares them.
 `declarations/features.py` has the interface through which the first two run.

@@ -29,9 +29,10 @@ from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.app.values.encoding import Encoding
+from redbroker.app.wiring.connection import Connection
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
-from redbroker.client.connection import Connection, configure_client, preload_storage
+from redbroker.client.connection import configure_client, preload_storage
 from redbroker.client.keywords import AppSettings
 from redbroker.client.types import Sent
 from redbroker.settings.config import SettingsError
@@ -126,7 +127,7 @@ class RedBroker(StreamSources):
         from redbroker.app.hosting.host import Host  # a module that only names `RedBroker` needs no clients
 
         wrap_logging()
-        config, connection, is_shared = configure_client(AppConfig, storage, None, settings)
+        config, connection, is_shared = configure_client(AppConfig, Connection, storage, None, settings)
         self._host = Host(self, config, connection, is_shared)
         self._declared = self._host.declared
         self._declared.module_name = find_calling_module()

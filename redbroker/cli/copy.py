@@ -57,7 +57,7 @@ def command(
     """
 
     from redbroker.admin.records.reader import Reader
-    from redbroker.engine import Engine
+    from redbroker.app.wiring.engine import open_engine
 
     async def copy_topic(cluster: OverRedis) -> dict[str, Any]:
         """Create the new topic and copy the records, or in a dry run only count them. Return the JSON result."""
@@ -71,7 +71,7 @@ def command(
             source_engine = cluster.engine
             target_engine = source_engine
             if to_storage is not None:
-                target_engine = await stack.enter_async_context(Engine.open(load_redis_settings(to_storage)))
+                target_engine = await stack.enter_async_context(open_engine(load_redis_settings(to_storage)))
                 # The audit log of the other storage must also name this user and this command.
                 target_engine.changes.author = source_engine.changes.author
                 target_engine.changes.api = source_engine.changes.api

@@ -107,9 +107,10 @@ async def _examine(settings: Settings, output: Format) -> tuple[StorageFacts, li
     """Check the storage. If it is unreachable, the text has that problem before the error is raised."""
     from redbroker.admin.doctor.failed_start import find_connection_problems
     from redbroker.admin.doctor.findings import examine
+    from redbroker.app.wiring.engine import EXTENSIONS
 
     try:
-        return await examine(settings, finds_problems=True)
+        return await examine(settings, EXTENSIONS, finds_problems=True)
     except KafkaError as failure:
         if output is not Format.JSON:  # to a script, any JSON means that the check has run
             print_problems(make_console(), find_connection_problems(settings, failure))

@@ -12,7 +12,7 @@ from redbroker.cli import login
 
 if TYPE_CHECKING:
     from redbroker.admin.remote.through_port import ThroughPort
-    from redbroker.client.connection import Connection
+    from redbroker.app.wiring.connection import Connection
     from redbroker.settings.config import Settings
 
 
@@ -100,7 +100,7 @@ def build_connection(settings: Settings) -> Connection:
 
     It logs no warnings about Redis settings that can lose data, because `redbroker doctor` reports these.
     """
-    from redbroker.client.connection import Connection
+    from redbroker.app.wiring.connection import Connection
     from redbroker.engine.startup import preload_reading
 
     preload_reading()

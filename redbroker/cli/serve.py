@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.logs import configure_logging
 from redbroker.base.units import format_count
 from redbroker.broker.server import Server
@@ -57,7 +58,7 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
     with anyio.CancelScope() as cancel_scope:
         signals = Signals(cancel_scope)
         async with contextlib.AsyncExitStack() as stack:
-            engine = await wait_for_storage(settings, lambda: stack.enter_async_context(Engine.open(settings)))
+            engine = await wait_for_storage(settings, lambda: stack.enter_async_context(open_engine(settings)))
             for finding in engine.risks:
                 log.warning(str(finding))
             console = None

@@ -81,10 +81,10 @@ def run_with_engine[T](settings: Settings, work: Callable[[Engine], Awaitable[T]
     """
 
     async def connect_and_work() -> T:
-        from redbroker.engine import Engine
+        from redbroker.app.wiring.engine import open_engine
         from redbroker.engine.audit.changes import describe_current_user
 
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             engine.durability.on_unconfirmed = _warn_unconfirmed
             engine.changes.author = describe_current_user()
             engine.changes.api = "command"
@@ -122,10 +122,10 @@ def log_change(settings: Settings, change: str, **details: str | int) -> None:
     """
 
     async def record_change() -> None:
-        from redbroker.engine import Engine
+        from redbroker.app.wiring.engine import open_storage
         from redbroker.engine.audit.changes import record_without_engine
 
-        async with Engine.connect(settings) as storage:
+        async with open_storage(settings) as storage:
             await record_without_engine(storage, settings, change, **details)
 
     try:

@@ -13,7 +13,7 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Self, Unpack
 
 from redbroker.base.background import Bookkeeping
 from redbroker.base.errors import KafkaError
@@ -26,6 +26,7 @@ from redbroker.client.keywords import ConnectionSettings
 from redbroker.client.tracing import load_for_sending, load_opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
+from redbroker.engine.extensions import Extensions
 from redbroker.engine.startup import preload, preload_reading
 from redbroker.engine.storage_url import format_storage_name, is_kafka
 from redbroker.settings.config import DEFAULTS, NotGiven, Settings, SettingsError
@@ -41,24 +42,10 @@ class ConnectionConfig(ClientConfig):
 
 
 class Connection:
-    """A connection to the storage that several clients of a process share.
+    """A connection to the storage. Users get its subclass `redbroker.Connection`, whose docstring explains it."""
 
-    `storage` is a URL such as `redis://localhost:6379`, or a `Settings` object. The default URL is
-    `REDBROKER_STORAGE_URL`, or `embedded:` if that is unset. With `kafka://HOST:PORT`, it connects to workers or to
-    Apache Kafka. Settings of the storage belong here, and not to the clients that share the connection:
-
-        async with Connection("redis://localhost:6379", key_prefix="shop") as connection:
-            async with Producer(connection) as producer, Consumer("orders", storage=connection) as consumer:
-                await producer.send("orders", b"1 x tea")
-
-    The constructor does no I/O, and raises `SettingsError` for a wrong setting. `async with` raises `StorageError` if
-    it cannot use Redis, and `KafkaError` if it cannot use the brokers. If the program does not catch these, it ends
-    with their message alone. `python -X dev` shows the traceback.
-
-        >>> connection = Connection("embedded:./data", key_prefix="shop")
-        >>> connection.settings.key_prefix
-        'shop'
-    """
+    _extensions: ClassVar[Extensions]
+    """What the engine needs of features. The subclass sets it."""
 
     clock = Clock()
     api = "sdk"
@@ -98,7 +85,7 @@ class Connection:
             raise RuntimeError("This connection is not open: use it inside `async with`.")
         return self._engine
 
-    async def __aenter__(self) -> Connection:
+    async def __aenter__(self) -> Self:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
         load_for_sending()  # before any timeout runs
@@ -134,7 +121,7 @@ class Connection:
         An SDK process also publishes those of its settings that should be equal in the whole cluster and differ from
         their defaults, so that commands can show them.
         """
-        context = Engine.open(self.settings, reads=False)
+        context = Engine.open(self.settings, self._extensions, reads=False)
         engine = await context.__aenter__()
         self._engine = engine
         engine.changes.author = describe_current_user()
@@ -184,15 +171,21 @@ def _warn_of_unused(settings: Settings) -> None:
             warn_once(f"{name} has no effect with kafka://, where the brokers decide it. Fix: remove it.")
 
 
-def configure_client[C: ClientConfig](
-    model: type[C], storage: str | Connection | None, mapping: Mapping[str, Any] | None, keywords: Mapping[str, Any]
-) -> tuple[C, Connection, bool]:
+def configure_client[C: ClientConfig, T: Connection](
+    model: type[C],
+    connection_class: type[T] | None,
+    storage: str | T | None,
+    mapping: Mapping[str, Any] | None,
+    keywords: Mapping[str, Any],
+) -> tuple[C, T, bool]:
     """Return a client's config, its connection, and whether that is shared. Raises SettingsError.
 
-    If `storage` is not a `Connection`, this creates one that the client must open and close.
+    If `storage` is not a `Connection`, this creates one of `connection_class`, which the client must open and close.
     """
     if isinstance(storage, Connection):
         config, _ = build_configs(model, storage_url=None, mapping=mapping, keywords=keywords, shared=True)
         return config, storage, True
+    if connection_class is None:
+        raise TypeError("This class can only share a Connection. Fix: import it from `redbroker`.")
     config, settings = build_configs(model, storage, mapping, keywords)
-    return config, Connection(settings, client_id=config.client_id), False
+    return config, connection_class(settings, client_id=config.client_id), False

@@ -3,7 +3,7 @@
 Features and `admin` send commands and scripts of their own through its `Storage`. The quorum also opens connections
 with `redis/`.
 
-    async with Engine.open(settings) as engine:
+    async with Engine.open(settings, extensions) as engine:
         topic = await engine.topics.ensure("orders")
         await engine.log.append([Append.of(topic, 0, batch)], acks=-1, timeout_ms=5_000)
 
@@ -34,7 +34,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.base.troubles import Troubles
@@ -45,6 +45,7 @@ from redbroker.engine.wiring import import_job_parts, import_limits
 if TYPE_CHECKING:
     from redbroker.engine.audit.changes import Changes
     from redbroker.engine.audit.stored_audit import StoredAudit
+    from redbroker.engine.extensions import Extensions
     from redbroker.engine.groups.done_journals import DoneJournals
     from redbroker.engine.groups.group_positions import GroupPositions
     from redbroker.engine.groups.groups import Groups
@@ -98,6 +99,7 @@ class Engine:
 
     settings: Settings
     """The settings of the process, with the present rules of the cluster."""
+    extensions: Extensions
     lifetime: Lifetime
     storage: Storage
     notifications: Notifications
@@ -127,6 +129,14 @@ class Engine:
     reads: bool = False
     """Whether `start_reading` was called."""
     _watches_timeouts: bool = False
+    _parts: dict[object, Any] = field(default_factory=dict)
+
+    def part[T](self, build: Callable[[Engine], T]) -> T:
+        """Return what a feature has built on this engine. The first call with this `build` creates it."""
+        if build not in self._parts:
+            self._parts[build] = build(self)
+        part: T = self._parts[build]
+        return part
 
     # --- roles -----------------------------------------------------------------------------------------------------
 
@@ -365,7 +375,7 @@ class Engine:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def open(cls, settings: Settings, *, reads: bool = True) -> AsyncIterator[Engine]:
+    async def open(cls, settings: Settings, extensions: Extensions, *, reads: bool = True) -> AsyncIterator[Engine]:
         """Open an engine for the time of the `async with` block; raise `StorageError` if Redis cannot be used.
 
         Without `reads`, it only has the role of writing, until `start_reading` is called.
@@ -374,17 +384,17 @@ class Engine:
 
         if reads:
             preload_reading()
-        async with Engine.connect(settings) as storage, Lifetime() as lifetime:
+        async with Engine.connect(settings, extensions) as storage, Lifetime() as lifetime:
             from redbroker.engine.assembly import open_engine
 
-            engine = await open_engine(settings, storage, lifetime)
+            engine = await open_engine(settings, extensions, storage, lifetime)
             if reads:
                 engine.start_reading()
             yield engine
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def connect(cls, settings: Settings) -> AsyncIterator[RedisStorage]:
+    async def connect(cls, settings: Settings, extensions: Extensions) -> AsyncIterator[RedisStorage]:
         """Connect to the masters for the time of the `async with` block, without building an engine.
 
         Unlike `open`, this also succeeds if the data in Redis is unusable, or if the masters reject writes.
@@ -396,11 +406,13 @@ class Engine:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def in_memory(cls, settings: Settings, now_ms: Callable[[], int]) -> AsyncIterator[Engine]:
+    async def in_memory(
+        cls, settings: Settings, extensions: Extensions, now_ms: Callable[[], int]
+    ) -> AsyncIterator[Engine]:
         """Open an engine without Redis, for tests. Its data is lost at the end of the block; `now_ms` is its clock."""
         from redbroker.engine.assembly import open_in_memory
 
         async with Lifetime() as lifetime:
-            engine = await open_in_memory(settings, now_ms, lifetime)
+            engine = await open_in_memory(settings, extensions, now_ms, lifetime)
             engine.start_reading()
             yield engine

@@ -29,6 +29,7 @@ from redbroker.engine.wiring import import_relayed_tier, import_voters
 log = logging.getLogger(__name__)
 
 if TYPE_CHECKING:
+    from redbroker.engine.extensions import Extensions
     from redbroker.engine.lifetime import Lifetime
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.redis.storage import RedisStorage
@@ -42,7 +43,7 @@ UNCHECKED_CONFIG_WARNING = (
 MEMORY_CLUSTER_ID = "in-memory-cluster-0000"
 
 
-async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifetime) -> Engine:
+async def open_engine(settings: Settings, extensions: Extensions, storage: RedisStorage, lifetime: Lifetime) -> Engine:
     """Check the permissions, count the replicas, check the servers' settings, and build the engine.
 
     To start faster, the checks run while the metadata is read, which takes two round trips. Permissions and replicas
@@ -84,6 +85,7 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         first_checks.append(replica_counts.start)
     engine = await assemble(
         settings,
+        extensions,
         storage,
         notifications,
         durability,
@@ -134,7 +136,9 @@ def _name_user(storage: RedisStorage) -> str:
     return access.username if access.credentials is None else uuid.uuid4().hex
 
 
-async def open_in_memory(settings: Settings, now_ms: Callable[[], int], lifetime: Lifetime) -> Engine:
+async def open_in_memory(
+    settings: Settings, extensions: Extensions, now_ms: Callable[[], int], lifetime: Lifetime
+) -> Engine:
     """Build an engine over memory. It ignores `settings.storage_url`, and keeps all records."""
     from redbroker.engine.memory.storage import (  # only tests need it
         MemoryDurability,
@@ -156,12 +160,20 @@ async def open_in_memory(settings: Settings, now_ms: Callable[[], int], lifetime
     lifetime.at_end(notifications.close)
     durability = MemoryDurability(settings, 0)  # no replicas
     return await assemble(
-        settings, storage, notifications, durability, lifetime, tier_problem=lambda: None, may_maintain=False
+        settings,
+        extensions,
+        storage,
+        notifications,
+        durability,
+        lifetime,
+        tier_problem=lambda: None,
+        may_maintain=False,
     )
 
 
 async def assemble(
     settings: Settings,
+    extensions: Extensions,
     storage: Storage,
     notifications: Notifications,
     durability: Durability,
@@ -181,7 +193,7 @@ async def assemble(
     second. If both a check and its step fail, the error of the check is raised.
     """
     keys = MetaKeys(settings.key_prefix)
-    engine = writing.build_engine(settings, storage, notifications, durability, lifetime, tier_problem)
+    engine = writing.build_engine(settings, extensions, storage, notifications, durability, lifetime, tier_problem)
     candidate = Candidate(engine, storage_user)
 
     def pass_on_change(message: bytes) -> None:

@@ -5,12 +5,9 @@ from typing import Any
 
 import pytest
 
-from redbroker import Consumer
-from redbroker.admin.client import Admin
+from redbroker import Admin, Connection, Consumer, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
-from redbroker.client.producer.producer import Producer
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
 from tests.client.conftest import connection as connection

@@ -7,8 +7,8 @@ import pytest
 from redbroker.admin.dead_letters import retries
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position, resolve_position
+from redbroker.app.wiring.engine import open_engine
 from redbroker.client.failure_headers import HEADER_PREFIX
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -27,7 +27,7 @@ def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
 
 async def fill(storage: Server, name: str, **headers: str) -> None:
     """Each record has a transaction of its own. Between them are aborted ones."""
-    async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
         writer = LogWriter(engine.log, await engine.topics.create(name, 1), 7)
         for number in range(LETTERS):
             for commit in (False, True):
@@ -64,7 +64,7 @@ def test_lists_count_records(storage: Server) -> None:
 
 async def test_records_that_wait_for_a_retry(storage: Server) -> None:
     await fill(storage, "orders.bill.retry-1", attempt="1", origin="orders/0/99/1000", group="bill", due_ms="123456")
-    async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
         for offset, left in ((0, 5), (3, 4), (19, 0)):  # 3 and 19 are markers
             await engine.offsets.commit("bill", [Commit("orders.bill.retry-1", 0, offset)])
             found = await retries.find_waiting_retries(engine)
@@ -73,7 +73,7 @@ async def test_records_that_wait_for_a_retry(storage: Server) -> None:
 
 async def test_the_last_records_of_a_topic(storage: Server) -> None:
     await fill(storage, "orders")
-    async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
         topic = engine.topics.all()["orders"]
         found = [
             (await resolve_position(OverRedis(engine), topic, Position("last", count), [0]))[0] for count in range(7)

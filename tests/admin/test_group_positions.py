@@ -19,6 +19,7 @@ from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import plan_rename
 from redbroker.admin.renaming.succession import Succession, take_over_group
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import TopicPartition
 from redbroker.cli.lag import measure_behind, render
 from redbroker.engine import Engine
@@ -51,7 +52,7 @@ over_redis = pytest.mark.parametrize("cluster", ["redis"], indirect=True)
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         await engine.topics.create("orders", 1, {"retention.ms": "-1"})
         await append_records(engine, END)
         yield engine
@@ -132,7 +133,7 @@ async def test_a_note_becomes_a_journal_if_the_cluster_rejects_its_length(
 ) -> None:
     await commit_position(engine, MANY[:3_500], END, "journal")
     settings = Settings(storage_url=valkey.unix_url, offset_metadata_characters_max=metadata_max)
-    async with Engine.open(settings) as limited_engine:
+    async with open_engine(settings) as limited_engine:
         await groups.seek(OverRedis(limited_engine), "billing", {ORDERS: 1})
     commit = (await engine.offsets.fetch("billing"))[ORDERS]
     assert (parse_pointer(1, commit.metadata) is not None) == has_journal
@@ -199,7 +200,7 @@ async def test_previews_count_the_retries_that_are_not_done(engine: Engine, clus
 async def test_the_journal_of_a_real_handler_is_counted_and_kept(valkey: Server) -> None:
     broken = {f"bad-{number}" for number in range(0, 2_400, 2)}
     keys = [f"bad-{number}" if number % 2 == 0 else f"good-{number}" for number in range(2_400)]
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         cluster = OverRedis(engine)
         first = History(valkey.unix_url, broken)
         async with first.app, asyncio.timeout(60):

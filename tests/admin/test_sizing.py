@@ -18,7 +18,7 @@ from redbroker.admin.sizing import (
     Prices,
     estimate_need,
 )
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.log.log import Append, Appended
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -101,7 +101,7 @@ async def test_redis_needs_the_memory_that_is_calculated(redis7: Server, batch_b
 
     async def append(each: list[bytes]) -> int:
         """Return the memory that Redis uses afterwards, without clients."""
-        async with Engine.open(Settings(storage_url=redis7.url)) as engine:
+        async with open_engine(Settings(storage_url=redis7.url)) as engine:
             topic = await engine.topics.find("orders") or await engine.topics.create("orders", 1)
             for at in range(0, len(each), 500):
                 appends = [Append.of(topic, 0, batch) for batch in each[at : at + 500]]

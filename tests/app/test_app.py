@@ -12,12 +12,12 @@ from unittest import mock
 
 import pytest
 
+from redbroker import Connection
 from redbroker.app.app import RedBroker
 from redbroker.app.retries import Retry
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.settings.config import SettingsError
 from tests.support.apps import instance_of
 from tests.support.reading import committed

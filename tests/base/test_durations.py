@@ -20,9 +20,20 @@ from unittest import mock
 import pytest
 
 import redbroker
-from redbroker import KafkaError, RedBroker, Retry, SettingsError, TryAgain, hopping, session, sliding, tumbling
+from redbroker import (
+    KafkaError,
+    RedBroker,
+    Retry,
+    SettingsError,
+    TryAgain,
+    blocking,
+    hopping,
+    session,
+    sliding,
+    tumbling,
+)
 from redbroker.base.durations import parse_event_start, parse_start_time, parse_wait_s, to_ms, to_seconds
-from redbroker.client import blocking, keywords
+from redbroker.client import keywords
 from redbroker.client.clock import ManualClock
 from redbroker.client.config import STORAGE_SETTINGS, build_configs
 from redbroker.client.consumer.work import Work

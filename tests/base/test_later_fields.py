@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.engine import Engine
 from redbroker.engine.rules.assignors import NO_PARTITIONS
@@ -71,7 +72,7 @@ class Usage:
 
 
 async def test_this_version_keeps_what_a_later_one_has_added(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
         usage = Usage(engine)
         await usage.begin()
         before = update(valkey)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import load_apis
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.quorum import Quorum
@@ -45,7 +45,7 @@ async def workers(valkey: Any) -> AsyncIterator[list[DirectWorker]]:
             settings = Settings(
                 storage_url=valkey.url, key_prefix=prefix, num_partitions=2, group_initial_rebalance_delay_ms=200
             )
-            engine = await stack.enter_async_context(Engine.open(settings))
+            engine = await stack.enter_async_context(open_engine(settings))
             await engine.workers.register("127.0.0.1", 19_092 + number, f"rack{number}")
             opened.append(DirectWorker(engine, settings))
         await opened[0].engine.workers.refresh()
@@ -56,7 +56,7 @@ async def workers(valkey: Any) -> AsyncIterator[list[DirectWorker]]:
 async def worker(valkey: Any) -> AsyncIterator[DirectWorker]:
     """One registered worker, alone with its key prefix."""
     settings = Settings(storage_url=valkey.url, key_prefix=f"t{uuid.uuid4().hex[:12]}", num_partitions=2)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await engine.workers.register("127.0.0.1", 19_092, "rack0")
         yield DirectWorker(engine, settings)
 
@@ -67,7 +67,7 @@ async def voted(quorum: Quorum) -> AsyncIterator[DirectWorker]:
     settings = Settings(
         storage_url=quorum.url, key_prefix=f"t{uuid.uuid4().hex[:12]}", metadata_refresh_ms=200, storage_retry_ms=10_000
     )
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await engine.workers.register("127.0.0.1", 19_092)
         yield DirectWorker(engine, settings)
 

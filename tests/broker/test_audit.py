@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import (
     alter_client_quotas,
@@ -21,7 +22,6 @@ from redbroker.broker.api import (
 from redbroker.broker.audit import CLIENT_LINES_MAX, LINES_MAX, Audit, Event
 from redbroker.broker.server import serving
 from redbroker.broker.session import Session
-from redbroker.engine import Engine
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys, SecurityKeys
@@ -142,7 +142,7 @@ async def test_one_worker_logs_what_commands_have_changed(
         return sorted(tuple(str(value) for name, value in line.items() if name not in SAME) for line in collected)
 
     async with AsyncExitStack() as stack:
-        command, *engines = [await stack.enter_async_context(Engine.open(settings)) for _ in range(3)]
+        command, *engines = [await stack.enter_async_context(open_engine(settings)) for _ in range(3)]
         command.changes.author = "root@ops-1"
         await command.security.change(users={"1:alice": "canary", "2:alice": None}, acls={ACL: ""})
         for engine in engines:
@@ -173,7 +173,7 @@ async def test_a_worker_that_cannot_store_its_lines_continues_and_stores_them_la
     settings = Settings(storage_url=valkey.url.replace("//", "//narrow:secret@"), port=0)
     found: list[dict[str, Any]] = []
     try:
-        async with Engine.open(settings) as engine, serving(engine, settings) as server:
+        async with open_engine(settings) as engine, serving(engine, settings) as server:
             stored = engine.stored_audit
             engine.changes.author = "root@ops-1"
             await engine.changes.record("delete topic", topic="orders")
@@ -198,7 +198,7 @@ async def test_a_damaged_note_stops_no_worker(valkey: Any, lines: Any) -> None:
     notes = (b"\xff", b"1 [1]", nested, b'9999999999999999 {"change": {"a": 1}}')
     valkey.command("RPUSH", MetaKeys(settings.key_prefix).unlogged, *notes)
     found: list[dict[str, Any]] = []
-    async with Engine.open(settings) as engine, serving(engine, settings):
+    async with open_engine(settings) as engine, serving(engine, settings):
         await until(lambda: found.extend(lines()) or len(found) >= len(notes))
     assert [line["change"] for line in found] == ["unreadable", "unreadable", "unreadable", "{'a': 1}"]
 
@@ -206,7 +206,7 @@ async def test_a_damaged_note_stops_no_worker(valkey: Any, lines: Any) -> None:
 async def test_a_line_has_the_time_of_the_change(valkey: Any, lines: Any) -> None:
     settings = Settings(storage_url=valkey.url, key_prefix=f"t{uuid.uuid4().hex[:12]}", port=0)
     found: list[dict[str, Any]] = []
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         engine.changes.author = "root@ops-1"
         await engine.changes.record("delete topic", topic="orders")
         await engine.security.change(acls={ACL: ""})
@@ -224,7 +224,7 @@ async def test_a_change_succeeds_although_a_replica_is_missing(valkey: Any, line
     api = alter_client_quotas.API
     entry, entity, change = (api.request.struct(f"entries{path}") for path in ("", ".entity", ".ops"))
     entries = [entry(entity=[entity("user", "alice")], ops=[change(PRODUCER_BYTES, 5.0)])]
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         response = await DirectWorker(engine, settings).send(api, 1, entries=entries)
         assert only(response, "entries").error_code == ErrorCode.NONE
         assert engine.security.quotas

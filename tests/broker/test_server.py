@@ -10,9 +10,9 @@ from typing import Any, cast
 import anyio
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import Server, serving
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.raw import (
     API_VERSIONS,
@@ -119,7 +119,7 @@ async def test_a_worker_deregisters_before_it_stops_accepting(stage: Stage) -> N
 async def test_clients_are_sent_away_only_if_another_worker_stays(valkey: Any, workers: int, stopped: int) -> None:
     settings = Settings(storage_url=valkey.url, port=0, http_port=None)
     async with contextlib.AsyncExitStack() as stack:
-        engines = [await stack.enter_async_context(Engine.open(settings)) for _ in range(workers)]
+        engines = [await stack.enter_async_context(open_engine(settings)) for _ in range(workers)]
         servers = [await stack.enter_async_context(serving(engine, settings)) for engine in engines]
         first = servers[0]
         await stack.enter_async_context(connected(first))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from redbroker.settings.config import Settings
@@ -19,7 +19,7 @@ def storage(storage: Server) -> Server:
     command("topic", "create", "orders", "orders-eu", "visits")
 
     async def commit() -> None:
-        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
             for name in ("billing", "billing/eu", "b$(touch x)", "b*", "-b"):
                 await engine.offsets.commit(name, [Commit("orders", 0, 0)])
             await engine.groups.share_heartbeat("orders-eu", ShareHeartbeat("ann", 0, topics=("orders-eu",)))

@@ -13,11 +13,11 @@ import pytest
 
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.records.reader import Reader
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import serving
 from redbroker.cli import grep
 from redbroker.cli.consume import build_json_formatter, build_text_formatter
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.features.tier.bucket import Bucket, MissingObject
 from redbroker.settings.config import Settings
@@ -148,7 +148,7 @@ async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = Settings(storage_url=valkey.unix_url, storage_timeout_ms=1_000)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         topic = await engine.topics.create("numbers", 2)
         batch = build_batch([Record(0, 1_000, b"k", b"v")])
         await engine.log.append([Append.of(topic, 1, batch)], acks=1, timeout_ms=1_000)
@@ -219,7 +219,7 @@ async def test_records_that_a_slow_bucket_has_lost_are_an_error_at_the_kafka_por
         await copied_topic(engine, 10)
     monkeypatch.setattr(Bucket, "get", lost)
     settings = Settings(storage_url=valkey.url, tier_url=f"file://{tmp_path}", host="127.0.0.1", port=0, http_port=None)
-    async with Engine.open(settings) as engine, serving(engine, settings) as worker:
+    async with open_engine(settings) as engine, serving(engine, settings) as worker:
         words = "consume", "t", "--bootstrap-server", f"127.0.0.1:{worker.port}"
         result = await asyncio.to_thread(own_process, *words, storage_timeout_ms="1500")
     assert result.code == 1

@@ -13,9 +13,9 @@ import orjson
 import pytest
 
 from redbroker import Connection
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import load_apis
 from redbroker.cli.group_view import describe_changes, format_headline
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Append
@@ -55,7 +55,7 @@ def at(storage: Server, work: Callable[[DirectWorker], Awaitable[Any]]) -> Any:
 
     async def whole() -> Any:
         settings = Settings(storage_url=storage.unix_url)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             return await work(DirectWorker(engine, settings))
 
     return asyncio.run(whole())

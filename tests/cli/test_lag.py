@@ -11,10 +11,10 @@ import pytest
 
 from redbroker.admin.lag import load_lag_rows
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.lag import parse_limit, render
 from redbroker.cli.output import make_console
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
 from redbroker.settings.config import Settings
@@ -30,7 +30,7 @@ def storage(storage: Server) -> Server:
     """Topics `orders` and `visits` of two partitions, ten records of an hour ago in each; two groups read them."""
 
     async def fill() -> None:
-        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
             hour_ago_ms = int(time.time() * 1_000) - 3_600_000
             batch = build_batch([Record(place, hour_ago_ms, None, b"x") for place in range(10)])
             for name in ("orders", "visits"):
@@ -84,7 +84,7 @@ def test_a_limit_is_a_number_of_records_or_a_time() -> None:
 async def test_a_topic_with_an_unreadable_partition_has_no_lag_but_an_error(
     storage: Server, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
         try_partitions = engine.status.try_partitions
 
         async def partly(partitions: list[tuple[object, int]], **how: object) -> list[object]:

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.settings.config import Settings
 from tests.support.command import as_json, command, failure
@@ -19,7 +19,7 @@ def producer(storage: Server) -> TransactionalProducer:
     """`shop` has an open transaction in `orders`, and `idle` has ended its own."""
 
     async def prepare() -> TransactionalProducer:
-        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
             topic = await engine.topics.create("orders", 2)
             idle = TransactionalProducer(engine, "idle")
             producer = TransactionalProducer(engine, "shop")
@@ -63,7 +63,7 @@ def test_an_aborted_transaction_holds_up_no_consumer(producer: TransactionalProd
     assert "PRODUCER_FENCED" in command("transaction", "abort", "shop", "--yes").out
 
     async def look() -> None:
-        async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
             topic = engine.topics.all()["orders"]
             [bounds] = await engine.log.bounds([(topic, 1)])
             assert bounds.last_stable_offset == bounds.high_watermark == 5

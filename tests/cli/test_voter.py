@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from redbroker import Producer
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
@@ -93,7 +93,7 @@ def as_worker(quorum: Quorum) -> Settings:
 
 def test_workers_report_the_permissions_that_voters_make_necessary(quorum: Quorum, copied_voter: Voter) -> None:
     async def findings() -> list[str]:
-        async with Engine.open(as_worker(quorum)) as engine:
+        async with open_engine(as_worker(quorum)) as engine:
             return [finding.sentence for finding in engine.findings]
 
     master = quorum.master()

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.client.connection import Connection
+from redbroker import Connection
 from tests.support.servers import Server
 
 

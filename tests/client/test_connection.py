@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from redbroker import Admin, Consumer, Producer, RedBroker, TopicPartition
+from redbroker import Admin, Connection, Consumer, Producer, RedBroker, TopicPartition
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.errors import KafkaError
-from redbroker.client.connection import Connection
 from redbroker.engine import Engine
 from redbroker.settings.config import SettingsError
 from tests.support.servers import Server
@@ -108,7 +108,7 @@ async def test_a_process_says_that_it_has_no_address(
     monkeypatch.delenv("REDBROKER_STORAGE_URL", raising=False)
     if given == "variable":
         monkeypatch.setenv("REDBROKER_STORAGE_URL", "embedded:")
-    monkeypatch.setattr(Engine, "open", lambda settings, reads: Engine.in_memory(settings, lambda: 0))
+    monkeypatch.setattr(Engine, "open", lambda settings, extensions, reads: open_in_memory(settings, lambda: 0))
     app = RedBroker("embedded:" if given == "argument" else None)
     async with app.test():
         assert not caplog.messages

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
-from redbroker.engine import Engine, idleness
+from redbroker.engine import idleness
 from redbroker.engine.interface import require_redis
 from redbroker.engine.log import lost_writes
 from redbroker.engine.redis import connection as connections
@@ -238,7 +239,7 @@ async def test_an_idle_sender_follows_the_topics_and_notices_an_empty_redis() ->
     with Server() as server:
         async with an_idle_sender(server.url, FAST_POLLS) as sender:
             topics = sender.engine.topics
-            async with Engine.open(sender.engine.settings) as other:
+            async with open_engine(sender.engine.settings) as other:
                 await other.topics.delete("orders")
                 await other.topics.create("orders", 3)
                 changed = await other.topics.configure("orders", {"max.message.bytes": "5000"})

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine import Engine, keys
+from redbroker.engine import keys
 from redbroker.engine.slots import key_slot
 from redbroker.features.jobs.storage import keys as job_keys
 from redbroker.features.streams.storage import keys as stream_keys
@@ -85,12 +86,12 @@ def test_all_keys_of_one_owner_are_in_one_slot(examples: int) -> None:
 async def test_a_group_named_by_a_number_keeps_its_members_when_its_key_changes(valkey: Server) -> None:
     """It can be stored as `{g:7}:state`, which is also the state of partition 7 of the topic `g`."""
     settings = Settings(storage_url=valkey.url, group_initial_rebalance_delay_ms=0)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         member = Member(engine.groups, "7", "a")
         await member.enter()
         valkey.command("HSET", "rb:{g:7}:offsets", "orders:0", '[42,-1,"",1]')
     valkey.command("RENAME", "rb:{g:7}:group", "rb:{g:7}:state")
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         group = await engine.groups.get("7")
         assert group is not None and list(group.members) == [member.member_id]
         assert await engine.groups.heartbeat("7", member.member_id, member.generation)
@@ -101,13 +102,13 @@ async def test_a_group_named_by_a_number_keeps_its_members_when_its_key_changes(
 
 
 async def test_a_group_begins_again_after_some_of_its_keys_were_evicted(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, group_initial_rebalance_delay_ms=0)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, group_initial_rebalance_delay_ms=0)) as engine:
         for lost in ("state", "head"):
             old = Member(engine.groups, lost, "old")
             await old.enter()
             valkey.command("HSET", f"rb:{{g:{lost}}}:offsets", "orders:0", '[42,-1,"",1]')
             valkey.command("DEL", f"rb:{{g:{lost}}}:{lost}")
-        async with Engine.open(engine.settings) as other:
+        async with open_engine(engine.settings) as other:
             for lost in ("state", "head"):
                 new = Member(other.groups, lost, "new")
                 await new.enter()

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.groups import maintenance as groups
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata import workers
@@ -36,7 +36,7 @@ def test_only_hundreds_of_workers_wait_longer_and_not_without_limit() -> None:
 
 
 async def test_notifications_replace_the_polls(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Engine.open(settings) as engine, running(engine.security.run):
+    async with open_engine(settings) as engine, running(engine.security.run):
         await engine.topics.create("orders", 1)
         await until(lambda: engine.topics._current_multiplier > 1)
         await asyncio.sleep(0.3)
@@ -61,7 +61,7 @@ async def test_notifications_replace_the_polls(settings: Settings, monkeypatch: 
 async def test_the_lists_are_read_less_often(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name in ((groups, "REFRESH_S"), (transactions, "REFRESH_S"), (transactions, "ROUND_S")):
         monkeypatch.setattr(module, name, 0.02)
-    async with Engine.open(settings.model_copy(update={"group_tend_ms": 20})) as engine:
+    async with open_engine(settings.model_copy(update={"group_tend_ms": 20})) as engine:
         await engine.workers.register("127.0.0.1", 1)
         reads = [AsyncMock(return_value={}), AsyncMock(return_value={})]
         for part, read in zip((engine.groups, engine.transactions), reads, strict=True):
@@ -84,7 +84,7 @@ async def test_the_masters_are_read_less_often_only_in_a_redis_cluster(settings:
 
 
 async def test_a_worker_notices_with_its_heartbeat_that_redis_was_emptied(settings: Settings, valkey: Server) -> None:
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await engine.topics.create("orders", 1)
         await engine.workers.register("127.0.0.1", 1)
         await until(lambda: engine.topics._current_multiplier > 1)

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from examples.replay import replay
-from redbroker.client.connection import Connection
+from redbroker import Connection
 from redbroker.engine.log.log import Append
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server

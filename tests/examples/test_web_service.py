@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 
 from examples import web_service
 from examples.web_service import web
-from redbroker.client.connection import Connection
+from redbroker import Connection
 from tests.support.servers import Server
 
 

@@ -13,9 +13,9 @@ from anyio.from_thread import start_blocking_portal
 from prometheus_client import CollectorRegistry
 
 from redbroker import Context, RedBroker, Retry
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.apps import instance_of
 from tests.support.certificates import Authority
@@ -63,7 +63,7 @@ async def _running(url: str, folder: Path) -> AsyncIterator[tuple[Worker, RedBro
     app = _app(url)
     registry = CollectorRegistry()
     app.metrics(registry)
-    async with Engine.open(settings) as engine, serving(engine, settings) as worker, app:
+    async with open_engine(settings) as engine, serving(engine, settings) as worker, app:
         topic = await engine.topics.create("Flights", configs=LOCAL_NOTHING)
         await put(engine, topic, 20)
         await copy(engine, topic)

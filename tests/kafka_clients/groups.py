@@ -16,7 +16,7 @@ from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, To
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from examples.clients import QUIET
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.kafka_clients.conftest import Cluster
 from tests.support.group_members import Member
@@ -141,7 +141,7 @@ class Scene:
         """Return the generation or epoch of the group, and those of its members (-1 in classic groups), from Redis."""
 
         async def read() -> tuple[int, dict[str, int]]:
-            async with Engine.open(Settings(storage_url=self.cluster.storage_url)) as engine:
+            async with open_engine(Settings(storage_url=self.cluster.storage_url)) as engine:
                 group = await engine.groups.get(self.group)
                 assert group is not None
                 return group.epoch, {member_id: each.epoch for member_id, each in group.build_sessions().items()}

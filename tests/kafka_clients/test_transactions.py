@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.kafka_clients.conftest import Cluster
 from tests.support.repetitions import in_long, quick_and_long
@@ -122,7 +122,7 @@ def test_the_client_reports_that_its_transaction_was_aborted(
     """This happens if a transaction is open too long. As with Apache Kafka, these clients cannot continue."""
 
     async def abort() -> None:
-        async with Engine.open(Settings(storage_url=cluster.storage_url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.storage_url)) as engine:
             known = await engine.transactions.get(topic)
             assert known is not None
             assert await engine.transactions.abort(topic, known.number)

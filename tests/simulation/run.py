@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from redbroker import Consumer, TopicPartition
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.simulation import job_clients
 from tests.simulation.job_clients import FUNCTIONS
@@ -204,7 +204,7 @@ async def describe(world: World, load: Load, topic: str) -> None:
         await job_clients.describe_jobs(URL, final, world.jobs.ids())
         return
     await read_all(URL, final, load.topics)
-    async with Engine.open(Settings(storage_url=URL, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=URL, replicas=1)) as engine:
         for name, partitions in load.topics.items():
             for number in range(partitions):
                 bounds = await bounds_of(engine, await engine.topics.ensure(name), number)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.base.errors import value_or_raise
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
@@ -16,7 +17,7 @@ from redbroker.settings.config import Settings
 
 def engine_on(server: Any, **settings: Any) -> AbstractAsyncContextManager[Engine]:
     """An engine on anything that has a `url`: a server, a cluster, or voters."""
-    return Engine.open(Settings(storage_url=server.url, **settings))
+    return open_engine(Settings(storage_url=server.url, **settings))
 
 
 def either_engine(
@@ -24,7 +25,7 @@ def either_engine(
 ) -> AbstractAsyncContextManager[Engine]:
     """For a fixture with `params=["memory", "valkey"]`. `now_ms` is the clock of the engine in memory."""
     if request.param == "memory":
-        return Engine.in_memory(Settings(**settings), now_ms)
+        return open_in_memory(Settings(**settings), now_ms)
     return engine_on(request.getfixturevalue(request.param), **settings)
 
 

@@ -275,8 +275,8 @@ def kafka_python(config: dict[str, Any], leaving: threading.Event) -> None:
 
 async def sdk(config: dict[str, Any], leaving: threading.Event) -> None:
     """RedBroker's SDK."""
+    from redbroker import Consumer
     from redbroker.base.errors import KafkaError
-    from redbroker.client.consumer.consumer import Consumer
 
     assignment = AssignmentWriter()
     async with Consumer(

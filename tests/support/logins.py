@@ -9,6 +9,7 @@ import uuid
 from collections.abc import AsyncIterator
 from typing import Any
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import Api, sasl_authenticate, sasl_handshake
 from redbroker.broker.server import Server, serving
 from redbroker.engine import Engine
@@ -26,7 +27,7 @@ async def login_required(storage_url: str, **settings: Any) -> AsyncIterator[Ser
     """Run a worker that knows the user alice. It offers all mechanisms without TLS."""
     options = {"sasl_secrets_without_tls": True, "listeners": ("main=sasl_plaintext://127.0.0.1:0",), **settings}
     given = Settings(storage_url=storage_url, key_prefix=f"t{uuid.uuid4().hex[:12]}", **options)
-    async with Engine.open(given) as engine:
+    async with open_engine(given) as engine:
         await set_password(engine, "alice", PASSWORD)
         async with serving(engine, given) as server:
             yield server

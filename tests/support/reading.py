@@ -3,10 +3,9 @@
 import asyncio
 from typing import Any
 
+from redbroker import Connection, Consumer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import ConsumerRecord, TopicPartition
-from redbroker.client.connection import Connection
-from redbroker.client.consumer.consumer import Consumer
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import Record, build_batch

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
 from redbroker.broker.api import load_apis
@@ -17,12 +19,10 @@ from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.broker.state.connection_state import ConnectionState
-from redbroker.client.connection import Connection
 from redbroker.client.remote.brokers import Brokers
 from redbroker.client.remote.channel import Channel, CopyingProtocol
 from redbroker.client.remote.engine import RemoteEngine
 from redbroker.client.remote.target import Target
-from redbroker.engine import Engine
 from redbroker.engine.lifetime import Lifetime
 from redbroker.settings.config import DEFAULTS, Settings
 from tests.support import apache_kafka
@@ -101,7 +101,7 @@ class Loopback:
 
 @contextlib.asynccontextmanager
 async def through_worker(settings: Settings, client_id: str) -> AsyncIterator[RemoteEngine]:
-    async with Engine.open(settings) as engine, Lifetime() as lifetime:
+    async with open_engine(settings) as engine, Lifetime() as lifetime:
         port = free_port()
         tasks = TaskSet()
         lifetime.at_end(tasks.stop)

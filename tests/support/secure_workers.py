@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import anyio
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.logins import set_password
@@ -19,7 +19,7 @@ def create_users(storage_url: str, passwords: Mapping[str, str] = PASSWORDS) -> 
     """Create users that can log in with PLAIN and SCRAM, or give them another password."""
 
     async def create() -> None:
-        async with Engine.open(Settings(storage_url=storage_url)) as engine:
+        async with open_engine(Settings(storage_url=storage_url)) as engine:
             for user, password in passwords.items():
                 await set_password(engine, user, password)
 

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.log import Append, Appended, Read, ReadResult
@@ -23,7 +24,7 @@ async def tiered_engine(url: str, bucket: Path | str, *, port: int = 9092, **set
     """An engine that is registered as a worker. Nothing is copied until a test calls `copy`."""
     tier_url = bucket if isinstance(bucket, str) else f"file://{bucket}"
     given = {"tier_object_bytes": 20_000, "tier_upload_ms": 100, "num_partitions": 1} | settings
-    async with Engine.open(Settings(storage_url=url, tier_url=tier_url, **given)) as engine:
+    async with open_engine(Settings(storage_url=url, tier_url=tier_url, **given)) as engine:
         await engine.tier.open()
         await engine.workers.register("127.0.0.1", port)
         yield engine

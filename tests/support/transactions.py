@@ -1,8 +1,8 @@
 """A transactional producer that uses the engine directly, and a way to lose its writes."""
 
+from redbroker import Connection
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError, value_or_raise
-from redbroker.client.connection import Connection
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append, Appended

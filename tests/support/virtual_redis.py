@@ -14,6 +14,7 @@ import pytest
 
 from redbroker.engine import Engine
 from redbroker.engine.assembly import assemble
+from redbroker.engine.extensions import Extensions
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.memory.storage import MemoryDurability, MemoryNotifications, MemoryStorage
@@ -35,7 +36,7 @@ class VirtualRedis:
         patch.setattr(Engine, "open", self._open)
 
     @contextlib.asynccontextmanager
-    async def _open(self, settings: Settings, *, reads: bool = True) -> AsyncIterator[Engine]:
+    async def _open(self, settings: Settings, extensions: Extensions, *, reads: bool = True) -> AsyncIterator[Engine]:
         assert settings.storage_url == self.url, "virtual time does not wait for a real server"
         storage = MemoryStorage(lambda: 0)
         notifications = MemoryNotifications(storage)
@@ -45,7 +46,9 @@ class VirtualRedis:
         try:
             async with Lifetime() as lifetime:
                 lifetime.at_end(notifications.close)
-                engine = await assemble(settings, storage, notifications, MemoryDurability(settings, 0), lifetime)
+                engine = await assemble(
+                    settings, extensions, storage, notifications, MemoryDurability(settings, 0), lifetime
+                )
                 if reads:
                     engine.start_reading()
                 yield engine

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import trustme
 
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.errors import KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.storage import StorageError
 from redbroker.features.tier import bucket as module
 from redbroker.features.tier.admin.findings import check_bucket
@@ -86,7 +86,7 @@ async def test_the_fix_for_a_private_ca_works(ca: trustme.CA, tmp_path: Path, mo
     with serve(ca.issue_cert(HOST), monkeypatch):
         with pytest.raises(StorageError, match=r"certificate of s3://.* is not trusted\. fix: set AWS_CA_BUNDLE"):
             await write_and_read()
-        async with Engine.in_memory(Settings(), lambda: 0) as engine:
+        async with open_in_memory(Settings(), lambda: 0) as engine:
             [finding] = await check_bucket(engine, URL)
         assert "is not trusted" in finding.sentence
         assert "AWS_CA_BUNDLE" in finding.fix

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from redbroker import Connection, Consumer, KafkaError, Producer
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import consumer_group_heartbeat, metadata
 from redbroker.engine import Engine
@@ -28,7 +29,7 @@ async def engine(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
     monkeypatch.setattr("signal.signal", lambda *_: None)  # commands run in a thread
     own_rules._log_once.cache_clear()
-    async with Engine.open(Settings(num_partitions=2, retention_check_ms="1d", metadata_refresh_ms=100)) as opened:
+    async with open_engine(Settings(num_partitions=2, retention_check_ms="1d", metadata_refresh_ms=100)) as opened:
         await opened.workers.register("127.0.0.1", 19_092)
         yield opened
 

@@ -14,6 +14,7 @@ from redbroker import Producer, RedBroker, outbox_tables
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.declarations import KAFKA_CLIENT, NO_APP, NO_TOPIC, load_declarations
 from redbroker.app.shapes.shape import decode_shape, list_fields
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.reports.service_reports import Flow, ServiceReport
 from redbroker.settings.config import Settings
@@ -51,7 +52,7 @@ class Refunded:
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         yield engine
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.admin.moments import format_time
 from redbroker.admin.reports import delayed_search
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.log.delayed_events import DelayedEvent
 from redbroker.settings.config import Settings
 from redbroker.wire.partitioner import choose_partition
@@ -37,7 +37,7 @@ def send_later(valkey: Server, keys: Iterable[str], codec: str = "none") -> None
     """Store events as a sender does. No process runs that would append them."""
 
     async def send() -> None:
-        async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        async with open_engine(Settings(storage_url=valkey.url)) as engine:
             for key in keys:
                 topic = await engine.topics.find("orders")
                 assert topic is not None

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import accepted
 from tests.support.clusters import a_cluster, a_master
@@ -72,7 +72,7 @@ def test_with_two_of_three_copies_all_clients_continue_after_a_failover(tmp_path
 
 async def pause_of(url: str, failover: Callable[[], object], min_insync: int | None = None) -> float:
     """The time from the start of a failover to the next acknowledgement after it."""
-    async with Engine.open(Settings(storage_url=url, min_insync_replicas=min_insync)) as engine:
+    async with open_engine(Settings(storage_url=url, min_insync_replicas=min_insync)) as engine:
         await accepted(engine)
         began = time.monotonic()
         failover()
@@ -114,7 +114,7 @@ async def test_sentinel_failover_under_load_loses_nothing_with_two_of_three_copi
     """The old master and one replica still run for a moment. They are two copies, but the wrong ones."""
     path = tmp_path / "history.jsonl"
     with watched() as copies:
-        async with Engine.open(Settings(storage_url=copies.url, min_insync_replicas=2)) as engine:
+        async with open_engine(Settings(storage_url=copies.url, min_insync_replicas=2)) as engine:
             topic = await engine.topics.create(TOPIC, 1)
             writer = Writer(path, "w", engine.new_producer_id())
             await writer.burst(engine, topic, 5, -1)
@@ -158,7 +158,7 @@ async def test_what_is_lost_if_the_master_fails_while_a_replica_is_behind(
     path = tmp_path / "history.jsonl"
     with watched(*ALWAYS) as copies:
         master, holder, behind = copies.nodes
-        async with Engine.open(Settings(storage_url=copies.url, min_insync_replicas=min_insync)) as engine:
+        async with open_engine(Settings(storage_url=copies.url, min_insync_replicas=min_insync)) as engine:
             topic = await engine.topics.create(TOPIC, 1)
             writer = Writer(path, "w", engine.new_producer_id())
             await writer.burst(engine, topic, 20, -1)

@@ -7,9 +7,8 @@ import time
 
 import pytest
 
-from redbroker import Admin, RedBroker
+from redbroker import Admin, Connection, RedBroker
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
 from tests.client.conftest import connection as connection

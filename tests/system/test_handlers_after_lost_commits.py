@@ -4,8 +4,7 @@ import asyncio
 
 import pytest
 
-from redbroker import RedBroker
-from redbroker.client.connection import Connection
+from redbroker import Connection, RedBroker
 from redbroker.client.consumer import lost_commits
 from redbroker.engine.keys import GroupKeys
 from tests.client.conftest import connection as connection

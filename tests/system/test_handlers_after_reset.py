@@ -8,8 +8,7 @@ from unittest import mock
 
 import pytest
 
-from redbroker import RedBroker
-from redbroker.client.connection import Connection
+from redbroker import Connection, RedBroker
 from redbroker.engine.groups.offsets import Commit
 from tests.client.conftest import connection as connection
 from tests.support.apps import instance_of

@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, Retry
+from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers.commit import finished_retries
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
 from tests.client.conftest import connection as connection
 from tests.support.apps import instance_of

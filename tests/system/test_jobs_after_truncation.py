@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import JobError, RedBroker
-from redbroker.client.connection import Connection
+from redbroker import Connection, JobError, RedBroker
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
 from redbroker.features.jobs.remote.reader import WorkerShare
 from tests.client.conftest import connection as connection

@@ -18,9 +18,9 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from examples.clients import QUIET, create_topic
 from examples.processes import Process, stop_all
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import TopicPartition as OwnPartition
 from redbroker.broker.state.leader_epochs import UNKNOWN, LeaderEpochs
-from redbroker.engine import Engine
 from redbroker.engine.metadata.rendezvous import Rendezvous, Worker
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
@@ -156,7 +156,7 @@ async def test_new_epochs_of_healthy_masters_are_read_while_another_master_hangs
     timeout_s = 20
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
         settings = Settings(storage_url=cluster.url, storage_timeout_ms=timeout_s * 1_000)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             topic = await engine.topics.create("orders", PARTITIONS, ONE_COPY)
             bounds = await engine.log.bounds([(topic, index) for index in range(PARTITIONS)])
             home = cluster.master_of(key_slot(b"rb:{meta}:workers"))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.groups.lag import Backlog
 from redbroker.engine.log.log import Append
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
@@ -122,7 +122,7 @@ def test_the_most_common_limit_is_shown(storage: Server) -> None:
 
 def test_locked_jobs_without_a_permit_count_as_waiting(storage: Server) -> None:
     async def lock_two_jobs() -> None:
-        async with Engine.open(Settings(storage_url=storage.url)) as engine:
+        async with open_engine(Settings(storage_url=storage.url)) as engine:
             share = engine.shares.of(await engine.topics.find("shop"), 0, "shop")
             await share.acquire("ann", ShareLimits(lock_ms=300_000), end=4, max_records=2)
             assert Backlog.from_share_state(await share.describe(), 4).running == 3
@@ -205,7 +205,7 @@ async def test_waiting_for_a_limit_is_no_stall(valkey: Server, owner: str) -> No
 async def test_very_many_separate_jobs_that_wait_for_a_limit_are_not_retrying(valkey: Server) -> None:
     """Jobs of two functions alternate, so each is stored alone. They are more than one script may read."""
     job_count = 11_000
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         topic = await engine.topics.create("shop", 1)
         batch = build_batch([Record(offset, 1000, None, b"") for offset in range(job_count)])
         await engine.log.append([Append.of(topic, 0, batch)], acks=1, timeout_ms=30_000)

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended, Read
@@ -17,7 +18,7 @@ from tests.support.waiting import until
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         yield engine
 
 
@@ -79,7 +80,7 @@ async def test_a_lost_table_of_leader_epochs_is_restored(engine: Engine, valkey:
         lambda engine: engine.log.trim([(topic, 0, 2)]),
     ):
         valkey.command("DEL", epochs)
-        async with Engine.open(engine.settings) as other:
+        async with open_engine(engine.settings) as other:
             answer = await use(other)
         assert not isinstance(answer[0] if isinstance(answer, list) else answer, KafkaError | ErrorCode)
         assert valkey.command("ZRANGE", epochs, 0, -1, "WITHSCORES") == before
@@ -94,17 +95,17 @@ async def test_a_lost_list_of_topics_is_an_error(engine: Engine, valkey: Server)
     with pytest.raises(KafkaError, match="lost the list of topics"):
         await engine.topics.create("users", 1)
     with pytest.raises(KafkaError, match=r"lost the list of topics .* DEL 'rb:{meta}:versions'"):
-        async with Engine.open(engine.settings):
+        async with open_engine(engine.settings):
             pass
     valkey.command("DEL", "rb:{meta}:versions")
-    async with Engine.open(engine.settings) as other:
+    async with open_engine(engine.settings) as other:
         assert not other.topics.all()
 
 
 async def test_a_running_process_reports_that_the_list_of_topics_is_lost(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, metadata_refresh_ms=100)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, metadata_refresh_ms=100)) as engine:
         topic = await filled(engine)
         valkey.command("DEL", "rb:{meta}:topics")
         await until(lambda: "lost the list of topics" in caplog.text)
@@ -116,7 +117,7 @@ async def test_a_list_whose_last_topic_was_deleted_is_empty(engine: Engine, valk
     await engine.topics.delete("orders")
     await engine.topics.configs.change_broker({"log.retention.ms": "1000000"})
     assert valkey.command("EXISTS", "rb:{meta}:topics") == 0
-    async with Engine.open(engine.settings) as other:
+    async with open_engine(engine.settings) as other:
         assert not other.topics.all()
         await other.topics.create("orders", 1)
 
@@ -128,7 +129,7 @@ async def test_topics_that_one_master_has_lost_keep_their_records_on_others(engi
     assert isinstance(await put(engine, deleted), Appended)
     await engine.topics.delete("deleted")
     valkey.command("DEL", *valkey.command("KEYS", "rb:{meta}:*"))  # as if they were on another master
-    async with Engine.open(engine.settings) as other:
+    async with open_engine(engine.settings) as other:
         again = await other.topics.ensure("orders")
         assert again.id == topic.id
         assert (await put(other, again)).base_offset == 3
@@ -143,7 +144,7 @@ async def test_a_topic_that_is_deleted_during_its_creation_is_not_lost(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     topic = await filled(engine)
-    async with Engine.open(engine.settings) as other:
+    async with open_engine(engine.settings) as other:
         call = other.storage.call
 
         async def delayed(*command: Any, **options: Any) -> Any:

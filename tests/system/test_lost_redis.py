@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.servers import Server, wait_until
@@ -65,7 +65,7 @@ def values(reader: Consumer, count: int) -> list[int]:
 
 
 async def prepare(settings: Settings) -> None:
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await engine.tier.open()
         await write_snapshot(engine)
 

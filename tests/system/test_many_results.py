@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from redbroker import JobError, RedBroker, Retry
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.joined_calls import DATA_BYTES_MAX
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
@@ -57,7 +57,7 @@ async def test_each_job_of_a_backlog_gets_its_own_outcome_with_few_commands(valk
 
 
 async def test_a_full_redis_stores_small_results_but_no_large_one_among_them(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         values = {"first": b"=1", "large": b"=" + b"1" * DATA_BYTES_MAX, "last": b"=2"}
         valkey.command("CONFIG", "SET", "maxmemory", 1)
         try:
@@ -75,7 +75,7 @@ async def test_a_full_redis_stores_small_results_but_no_large_one_among_them(val
 
 async def test_each_result_waits_for_the_copies_of_its_own_queue() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             await engine.topics.ensure("quick", 1, {"min.insync.replicas": "1"})
             engine.results._timeout_ms = 100
             replica.stop()

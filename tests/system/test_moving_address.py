@@ -10,8 +10,8 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import SLOW_BINARIES
@@ -68,7 +68,7 @@ async def test_subscriptions_move_to_the_new_master(address: MovingAddress) -> N
 async def test_a_process_that_only_reads_follows_the_address(address: MovingAddress) -> None:
     """The old master rejects no read, and does not know that it was replaced: its data stay as they are."""
     settings = Settings(storage_url=address.url, metadata_refresh_ms=200)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
 
         async def reads(value: bytes | None) -> bool:
             found: Any = await engine.storage.call(b"rb:value", "GET", "rb:value")

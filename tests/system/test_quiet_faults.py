@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended, Read
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -31,7 +31,7 @@ async def test_no_unretrieved_exception_when_two_masters_die_under_load(cluster:
     async with engine_on(cluster) as patient:
         topic = await patient.topics.create("t", PARTITIONS)
     settings = Settings(storage_url=cluster.url, storage_retry_ms=100, storage_timeout_ms=1_000, memory_check_ms=100)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         batch = build_batch([Record(0, 1000, b"k", bytes(100), [])])
         entries = [Append.of(topic, number, batch) for number in range(PARTITIONS)]
         stored = 0

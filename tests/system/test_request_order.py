@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import (
     Api,
     create_partitions,
@@ -21,7 +22,6 @@ from redbroker.broker.api import (
     produce,
 )
 from redbroker.broker.server import Server, serving
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.raw import connected, framed
 from tests.support.worker import a_batch, only, request_frame, response_of
@@ -35,7 +35,7 @@ LATEST = -1
 @pytest.fixture
 async def server(valkey: Any) -> AsyncIterator[Server]:
     settings = Settings(storage_url=valkey.url, key_prefix=f"t{uuid.uuid4().hex[:12]}", num_partitions=1, port=0)
-    async with Engine.open(settings) as engine, serving(engine, settings) as server:
+    async with open_engine(settings) as engine, serving(engine, settings) as server:
         await engine.topics.create("orders", 1)
         yield server
 

@@ -13,6 +13,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from examples.processes import Process, stop_all
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read
@@ -104,7 +105,7 @@ async def settled(engine: Engine, topic: Topic, appended: int) -> dict[int, Any]
 async def test_compaction_by_killed_and_paused_workers_keeps_the_newest_records(often: None, valkey: Server) -> None:
     processes: list[Process] = []
     try:
-        async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
+        async with open_engine(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
             topic = await engine.topics.create(
                 "facts", configs={"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
             )
@@ -175,7 +176,7 @@ async def test_compaction_survives_a_killed_master(cluster: Cluster) -> None:
         janitor_lease_ms=300,
         storage_retry_ms=1_000,
     )
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         topic = await engine.topics.create(
             "facts", configs={"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
         )
@@ -212,7 +213,7 @@ async def test_compaction_survives_a_killed_master(cluster: Cluster) -> None:
 async def test_producers_faster_than_retention_are_slowed_down_without_errors(often: None, megabytes: int) -> None:
     """More data than fits into Redis: no record fails, and memory stays bounded."""
     with Server("--maxmemory", "40mb") as small:
-        async with Engine.open(Settings(storage_url=small.url)) as engine:
+        async with open_engine(Settings(storage_url=small.url)) as engine:
             await engine.topics.create("flood", 2, {"retention.ms": "600000"})
         with running_workers(small.url, 1) as [worker]:
             throttled, failed, most = await asyncio.to_thread(flood, worker.address, small, megabytes)

@@ -19,10 +19,9 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import Consumer, Context, DeliveryError, Producer, RedBroker, Retry
+from redbroker import Connection, Consumer, Context, DeliveryError, Producer, RedBroker, Retry
 from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.client.types import ConsumerRecord
 from tests.support.apps import instance_of
 from tests.support.errors import raises_code

@@ -11,10 +11,9 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import Aborted, Admin, Producer, RedBroker, Retry
+from redbroker import Aborted, Admin, Connection, Producer, RedBroker, Retry
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.producer.transactions import TransactionalSession
 from redbroker.client.remote.log import RemoteLog
 from redbroker.client.remote.transactions import RemoteTransactions

@@ -15,9 +15,9 @@ from functools import partial
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.background import cancel_and_wait
 from redbroker.client.consumer import fetcher
-from redbroker.engine import Engine
 from redbroker.engine.log import lost_writes
 from redbroker.engine.slots import key_slot
 from redbroker.features.jobs.storage.delayed_jobs import StoreCall, note_delayed_jobs
@@ -175,7 +175,7 @@ async def test_a_move_warns_of_delayed_jobs_only_together_with_a_failure(
     with a_cluster(2, 1, *NO_FAILOVER, *DURABLE, binary=binary) as cluster:
         source = cluster.master_of(ORDERS_SLOT)
         [target] = [node for node in cluster.nodes[:2] if node is not source]
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine, asyncio.timeout(90):
+        async with open_engine(Settings(storage_url=cluster.url)) as engine, asyncio.timeout(90):
             topic = await engine.topics.ensure("orders", partitions=1)
             written = await engine.lost_writes.watch_epoch(topic, 0)
             call = StoreCall("0" * 16, is_new=True, began_s=0, ended_s=0, due_s=math.inf)  # Redis lacks this job

@@ -9,8 +9,8 @@ import anyio
 import hiredis
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api.describe_client_quotas import API as DESCRIBE_QUOTAS
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import parse_partition_field
 from redbroker.engine.keys import GroupKeys
 from redbroker.features.outbox.origins import NO_STORAGE_ID, make_storage_id
@@ -241,7 +241,7 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
 @each_release
 def test_a_lost_redis_is_restored_from_the_bucket(archive: Path, valkey: Server) -> None:
     async def restored(groups: list[str]) -> tuple[Any, ...]:
-        async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        async with open_engine(Settings(storage_url=valkey.url)) as engine:
             await engine.security.load()
             [bounds] = await engine.log.bounds([(engine.topics.all()["tiered"], 0)])
             offsets = {name: await engine.offsets.load_entries(name) for name in groups}

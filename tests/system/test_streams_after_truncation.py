@@ -13,8 +13,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker
-from redbroker.client.connection import Connection
+from redbroker import Connection, RedBroker
 from redbroker.features.streams.run.batch_size import BatchSize
 from redbroker.features.streams.run.outputs.delivery import Delivery
 from redbroker.features.streams.storage.stored_task import Changes, StoredTask

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import ConsumerRecord
 from redbroker.client.clock import Clock
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
 from redbroker.features.streams.app.topics import prepare
 from redbroker.features.streams.declare.topology import find_plan
@@ -94,7 +94,7 @@ async def test_an_earlier_owner_can_store_nothing(valkey: Server, value: bytes) 
     """If it cannot process a record, its state may be the reason. So the record does not stop the app."""
     app = RedBroker(valkey.url, application_id="test")
     app.stream("in", partitions=1).map(lambda number: number + 1).to("out")
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         await prepare(engine, "test", app.topology)
         [subtopology] = find_plan(app.topology).subtopologies
         earlier, later = (Task(engine, "test", subtopology, 0, Clock()) for _ in range(2))

@@ -7,6 +7,7 @@ from random import Random
 import orjson
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import split_into_chunks
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Bounds
@@ -67,7 +68,7 @@ def memory_mb(process: StreamProcess) -> int:
 
 async def test_a_replay_in_three_processes(valkey: Server) -> None:
     events = list(all_events())
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         await fill(engine, events)
         processes = [StreamProcess(valkey.url, "tests.features.streams.flows") for _ in range(3)]
         try:

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from redbroker import Aborted, Context, Fenced, Producer, RedBroker, Retry
+from redbroker import Aborted, Connection, Context, Fenced, Producer, RedBroker, Retry
 from redbroker.app.handlers.commit.commits import UNCERTAIN
-from redbroker.client.connection import Connection
 from redbroker.client.consumer import lost_commits
 from redbroker.client.remote.brokers import Brokers
 from tests.client.conftest import connection as connection

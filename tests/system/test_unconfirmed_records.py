@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.metadata.topic import Topic
@@ -25,7 +26,7 @@ async def a_pair(kind: str) -> AsyncIterator[tuple[Engine, Server]]:
     replica = Server("--replicaof", f"127.0.0.1 {master.port}", binary=binary)
     with started([master, replica]):
         wait_until(lambda: "state=online" in master.info("slave0"), what="replica connects")
-        async with Engine.open(
+        async with open_engine(
             Settings(storage_url=master.url, num_partitions=1, compaction_dirty_bytes_min=1)
         ) as engine:
             assert engine.durability.copies_default == 2

@@ -5,7 +5,7 @@ from uuid import uuid4
 
 import pytest
 
-from redbroker.client.connection import Connection
+from redbroker import Connection
 from redbroker.client.consumer import membership
 from redbroker.engine.rules.assignors import NO_PARTITIONS
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat

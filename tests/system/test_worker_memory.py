@@ -11,10 +11,10 @@ import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.connections.connection import ClientConnection
 from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
-from redbroker.engine import Engine
 from redbroker.engine.groups import maintenance as group_maintenance
 from redbroker.engine.janitor import cache_sweeper
 from redbroker.engine.keys import TransactionKeys
@@ -51,7 +51,7 @@ async def workers(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     async with contextlib.AsyncExitStack() as stack:
         servers = []
         for _ in range(2):
-            engine = await stack.enter_async_context(Engine.open(settings))
+            engine = await stack.enter_async_context(open_engine(settings))
             servers.append(await stack.enter_async_context(serving(engine, settings)))
         await until(lambda: all(len(server.engine.workers.live()) == 2 for server in servers))
         yield servers

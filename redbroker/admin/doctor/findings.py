@@ -24,6 +24,7 @@ from redbroker.admin.reports.problems.storage import FORGET_LOSSES, find_expirin
 from redbroker.admin.rules import check_rules
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
+from redbroker.engine.extensions import Extensions
 from redbroker.engine.health.findings import Finding
 from redbroker.engine.log.survey import LogSurvey
 from redbroker.engine.redis.exposure import check_exposure
@@ -76,7 +77,7 @@ class StorageFacts(TypedDict):
 
 
 async def examine(
-    settings: Settings, *, uses_bucket: bool = True, finds_problems: bool = False
+    settings: Settings, extensions: Extensions, *, uses_bucket: bool = True, finds_problems: bool = False
 ) -> tuple[StorageFacts, list[Finding]]:
     """Check Redis and the workers. Return facts about the storage, and the findings, risks first.
 
@@ -86,7 +87,7 @@ async def examine(
     settings = settings.model_copy(update={"strict": False})  # strict stops at the first risk
     facts: StorageFacts = {"storage": format_storage_name(settings.storage_url)}
     try:
-        async with Engine.open(settings) as engine:
+        async with Engine.open(settings, extensions) as engine:
             _add_engine_facts(facts, engine)
             findings = await _check_cluster(engine, settings)
             bucket_url, tier_findings = await wiring.tier_findings.check_tier(engine, uses_bucket=uses_bucket)
@@ -100,9 +101,9 @@ async def examine(
             findings = await _check_losses(facts, engine, survey) + findings
             findings += await check_slots(engine, survey)
     except KafkaError as failure:
-        facts["masters"], findings = await _check_servers_only(settings)
+        facts["masters"], findings = await _check_servers_only(settings, extensions)
         if finds_problems and "problems" not in facts:
-            async with Engine.connect(settings) as storage:
+            async with Engine.connect(settings, extensions) as storage:
                 facts["problems"] = await load_server_problems(storage, settings, failure)
         sentence, _, fix = failure.message.partition("; fix: ")
         findings.insert(0, Finding(level="risk", server=facts["storage"], sentence=sentence, loses=STOPS_ALL, fix=fix))
@@ -194,9 +195,9 @@ async def _check_losses(facts: StorageFacts, engine: Engine, survey: LogSurvey) 
     return [finding]
 
 
-async def _check_servers_only(settings: Settings) -> tuple[list[str], list[Finding]]:
+async def _check_servers_only(settings: Settings, extensions: Extensions) -> tuple[list[str], list[Finding]]:
     """Check the servers of Redis and the voters without an engine. Return the masters' addresses, and the findings."""
-    async with Engine.connect(settings) as storage:
+    async with Engine.connect(settings, extensions) as storage:
         masters = list(storage.slots())
         with contextlib.suppress(KafkaError):
             # This is called for its side effect: it records whether the server allows CONFIG GET and CONFIG SET, on

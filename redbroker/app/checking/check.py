@@ -4,7 +4,6 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.client import make_cluster
 from redbroker.admin.reports import catalog
-from redbroker.app import wiring
 from redbroker.app.checking.backlog import Backlog, decode_group_backlog, decode_stream_backlog
 from redbroker.app.checking.backlog_verdict import judge_backlog
 from redbroker.app.checking.idle_senders import check_idle_senders
@@ -15,8 +14,9 @@ from redbroker.app.checking.sample_verdict import judge_sample
 from redbroker.app.checking.samples import load_sample
 from redbroker.app.declarations.listing import iterate_declarations
 from redbroker.app.shapes.compare import Finding
+from redbroker.app.wiring import calls as wiring
+from redbroker.app.wiring.connection import Connection
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.connection import Connection
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

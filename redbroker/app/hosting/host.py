@@ -8,7 +8,7 @@ from redbroker.app.declarations.declarations import Declarations
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.sending.app_loop import AppLoop
 from redbroker.app.sending.handler_call import count_as_send, waits_without_limit
-from redbroker.client.connection import Connection
+from redbroker.app.wiring.connection import Connection
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig

@@ -17,17 +17,17 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
-from redbroker.app import wiring
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.testing.blocking_test import BlockingAppTest
 from redbroker.app.testing.running_clock import keep_loop_clock_running
 from redbroker.app.topics.declared import TopicOf, get_topic_name
+from redbroker.app.wiring import calls as wiring
+from redbroker.app.wiring.connection import Connection
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.errors import KafkaError
 from redbroker.client.clock import ManualClock
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.client.values.any_value import is_read_as_string
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.hosting.host import Host
-    from redbroker.app.wiring import FunctionQueue, JobFunction
+    from redbroker.app.wiring.calls import FunctionQueue, JobFunction
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -79,8 +79,8 @@ class MemoryConnection(Connection):
         self.first_jobs = defaultdict[str, asyncio.Event](asyncio.Event)  # by queue: it has a job or a schedule
         self._session_keys: set[bytes] = set()  # each has the ends of the sessions of one group
 
-    async def __aenter__(self) -> Connection:
-        context = Engine.in_memory(self.settings, self.clock.now_ms)
+    async def __aenter__(self) -> Self:
+        context = Engine.in_memory(self.settings, self._extensions, self.clock.now_ms)
         self._engine = await context.__aenter__()
         assert isinstance(self._engine.storage, MemoryStorage)
         self._engine.shares.park_ms = PARK_MS

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from redbroker.app import wiring
+from redbroker.app.wiring import calls as wiring
 from redbroker.base.troubles import Troubles
 
 if TYPE_CHECKING:

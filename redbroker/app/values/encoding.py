@@ -5,9 +5,9 @@ from asyncio import CancelledError
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app import wiring
 from redbroker.app.values.missing_tags import add_tag_check
 from redbroker.app.values.own_serializers import build_user_serdes
+from redbroker.app.wiring import calls as wiring
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
 from redbroker.client.serializers import make_serializer

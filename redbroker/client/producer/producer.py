@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from time import time_ns
 from types import TracebackType
-from typing import Any, NoReturn, Unpack, cast
+from typing import Any, ClassVar, NoReturn, Self, Unpack, cast
 from uuid import uuid4
 
 from redbroker.base.client_names import find_module_name, name_kafka_client
@@ -46,15 +46,10 @@ REFUSAL_CHECK_S = 0.25
 
 
 class Producer:
-    """Sends records. One producer per process is the fastest, because records sent together share batches.
+    """Sends records. Users get its subclass `redbroker.Producer`, whose docstring explains it."""
 
-    `storage` is a URL such as `redis://localhost:6379` or `kafka://localhost:9092`, or a `Connection` to share.
-    Settings are keywords, or a mapping `config` with Kafka's names; a wrong one raises `SettingsError`. Nothing
-    connects before `async with`, and the end of the block delivers all records. Use it in one event loop.
-
-        async with Producer("redis://localhost:6379", {"compression.type": "zstd"}, linger_ms=5) as producer:
-            await producer.send("orders", b"1 x tea", key=b"table-4")
-    """
+    _connection_class: ClassVar[type[Connection] | None] = None
+    """What it creates if it gets no `Connection` to share. Without one, it can only share."""
 
     def __init__(
         self,
@@ -62,7 +57,9 @@ class Producer:
         config: Mapping[str, Any] | None = None,
         **settings: Unpack[ProducerSettings],
     ) -> None:
-        self.config, self._connection, self._shared = configure_client(ProducerConfig, storage, config, settings)
+        self.config, self._connection, self._shared = configure_client(
+            ProducerConfig, self._connection_class, storage, config, settings
+        )
         self._stack: contextlib.AsyncExitStack | None = None
         self._closed = True
         self._pool = BufferPool(self.config.buffer_bytes)
@@ -77,7 +74,7 @@ class Producer:
 
     # --- opening and closing -----------------------------------------------------------------------------------
 
-    async def __aenter__(self) -> Producer:
+    async def __aenter__(self) -> Self:
         if self._stack is not None:
             raise RuntimeError("This producer is open already.")
         async with contextlib.AsyncExitStack() as stack:

@@ -11,10 +11,10 @@ import anyio
 from starlette.responses import PlainTextResponse
 
 from redbroker.admin.wiring import preload_all
+from redbroker.app.wiring.connection import Connection
 from redbroker.base.errors import KafkaError
 from redbroker.broker.audit import Audit
 from redbroker.broker.http.server import Uvicorn
-from redbroker.client.connection import Connection
 from redbroker.console.access import Access
 from redbroker.console.app import build_application
 from redbroker.console.checkup import Checkup

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from redbroker.base.errors import KafkaError
+    from redbroker.engine.extensions import Extensions
     from redbroker.engine.lifetime import Lifetime, Task
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.log.partitions import TierRecords, TimedOffset
@@ -54,6 +55,7 @@ def list_tasks(engine: Engine) -> list[Task]:
 
 def build_engine(
     settings: Settings,
+    extensions: Extensions,
     storage: Storage,
     notifications: Notifications,
     durability: Durability,
@@ -136,6 +138,7 @@ def build_engine(
     topics.on_vanished = partial(_report_vanished_topic, log, lost_writes)
     engine: Engine = Engine(
         settings=settings,
+        extensions=extensions,
         lifetime=lifetime,
         storage=storage,
         notifications=notifications,

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry, TopicPartition, blocking
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.slow
 
 def in_redis(teams: Teams, work: Any) -> Any:
     async def whole() -> Any:
-        async with Engine.open(Settings(storage_url=teams.storage.url)) as engine:
+        async with open_engine(Settings(storage_url=teams.storage.url)) as engine:
             return await work(engine)
 
     return asyncio.run(whole())
@@ -280,7 +281,7 @@ def test_the_state_of_a_stream_application_is_protected(teams: Teams) -> None:
     async def run() -> None:
         app = RedBroker(teams.storage.url, application_id="c.counter")
         app.stream("a.visits", value=str).group_by_key().count(store="counts")
-        async with app, Engine.open(Settings(storage_url=teams.storage.url)) as engine:
+        async with app, open_engine(Settings(storage_url=teams.storage.url)) as engine:
             await until(lambda: get_application_store(engine).read("c.counter"))
 
     alice = teams.user("alice")

@@ -7,7 +7,7 @@ import pytest
 
 from redbroker import RedBroker, tumbling
 from redbroker.admin.reports import memory
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.features.streams.admin.applications import load_application
 from redbroker.features.streams.admin.overviews import OUTBOX, measure_stores
@@ -64,7 +64,7 @@ async def fill(url: str, results: int = 20) -> None:
         await asyncio.gather(*(app.send("orders", "x" * 500, key=str(n)) for n in range(100)))
         await asyncio.gather(*(mails.send(f"{n}" * 999, delay="7d", unique=f"later {n}") for n in range(100)))
         await asyncio.gather(*(mails.send("now", unique=f"now {n}" * 20) for n in range(100)))
-    async with Engine.open(Settings(storage_url=url)) as engine:
+    async with open_engine(Settings(storage_url=url)) as engine:
         for queue, size in (("mails", 3_000), ("exports", 1_000)):
             await asyncio.gather(
                 *(engine.results.register(f"{queue}{n}", queue, b"x" * size, 0, topic="") for n in range(results))

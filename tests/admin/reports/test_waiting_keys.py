@@ -11,8 +11,8 @@ from redbroker.admin.reports.groups import load_snapshot
 from redbroker.admin.reports.problems import waiting_work
 from redbroker.admin.reports.waiting_keys import NO_MEMBER, _drop_moved_keys, load_lasting_reports, summarize_keys
 from redbroker.app.handlers import key_reporter
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import value_or_raise
-from redbroker.engine import Engine
 from redbroker.engine.reports import key_reports
 from redbroker.engine.reports.key_reports import NAME_SUFFIX, KeyReport, ReportedKey, encode_key_report
 from redbroker.settings.config import Settings
@@ -144,7 +144,7 @@ def test_neither_a_short_retry_nor_an_outage_needs_a_fix() -> None:
 
 
 async def test_the_key_of_an_earlier_member_waits_only_until_its_record_is_done(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         await engine.topics.create("orders", 1)
         await append_records(engine, 10)
         await commit_position(engine, [2], end=10, form="metadata")

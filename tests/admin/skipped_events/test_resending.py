@@ -19,10 +19,9 @@ from typing import Any, Literal
 import pytest
 from anyio.from_thread import start_blocking_portal
 
-from redbroker import Avro, JsonSchema, RedBroker
+from redbroker import Avro, JsonSchema, Producer, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli import resend_skipped
-from redbroker.client.producer.producer import Producer
 from tests.support.console import running_console
 from tests.support.schemas import http_registry, record
 from tests.support.servers import wait_until

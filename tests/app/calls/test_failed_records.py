@@ -11,8 +11,7 @@ from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
-from redbroker import RedBroker, Retry
-from redbroker.client.connection import Connection
+from redbroker import Connection, RedBroker, Retry
 from tests.support.reading import orders, reader, values
 
 pytestmark = pytest.mark.slow

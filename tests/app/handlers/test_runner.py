@@ -7,14 +7,13 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection, Consumer
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
 from redbroker.app.handlers.runner import COMMIT_S, IN_FLIGHT, POLL_MS
 from redbroker.app.retries import Retry
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
-from redbroker.client.connection import Connection
-from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.failure_headers import build_failure_headers
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.log import Append

@@ -18,11 +18,10 @@ from typing import Any, Literal
 
 import pytest
 
-from redbroker import BatchContext, Context, RedBroker, Retry
+from redbroker import BatchContext, Connection, Context, RedBroker, Retry
 from redbroker.app.handlers import read_limits
 from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.handlers.order import backlog
-from redbroker.client.connection import Connection
 from redbroker.client.errors import SerializationError
 from tests.support.reading import committed, reader
 from tests.support.repetitions import seeds

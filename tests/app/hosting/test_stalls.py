@@ -15,8 +15,8 @@ from prometheus_client import CollectorRegistry
 
 from redbroker import Admin, RedBroker, TopicPartition
 from redbroker.app.handlers.runner import SubscriptionRunner
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.groups.groups import Groups
 from redbroker.engine.groups.offsets import Offsets
 from redbroker.engine.log.log import Log
@@ -445,7 +445,7 @@ async def test_each_lost_lock_is_counted_and_logged(
 async def test_a_truncated_log_is_counted(valkey: Server, kind: str) -> None:
     service = Service(valkey.url, kind)
     partition = TopicPartition("orders", 0)
-    async with service.app, Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with service.app, open_engine(Settings(storage_url=valkey.url)) as engine:
         await service.run_for(2)
         await save_log(engine.storage, partition)
         for count in (1, 2):

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection
 from redbroker.app.app import RedBroker
 from redbroker.app.sending import app_loop
 from redbroker.base.errors import KafkaError
 from redbroker.client import blocking_client
-from redbroker.client.connection import Connection
 from tests.support.apps import host_of, instance_of
 from tests.support.programs import run_program
 from tests.support.repetitions import in_real_time

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
 from redbroker.app.handlers.batch_context import BatchContext
@@ -15,7 +16,6 @@ from redbroker.app.retries import Retry
 from redbroker.app.sending.delayed_job import DelayedJob
 from redbroker.app.sending.result_buffer import JOBS_AT_ONCE
 from redbroker.base.errors import KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.producer.transactions import EncodedRecord
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.features.jobs.app.job_results import JobError

@@ -9,12 +9,12 @@ from unittest import mock
 
 import pytest
 
+from redbroker import Connection
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
 from redbroker.app.retries import Retry
 from redbroker.app.testing import app_test
 from redbroker.base.errors import KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.errors import DeserializationError, SerializationError
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.shares.shares import SharePartition

@@ -6,9 +6,9 @@ from typing import Any
 import anyio
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_quorum import API
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.quorum import Quorum
 from tests.support.servers import Server
@@ -78,7 +78,7 @@ async def test_without_voters_the_master_is_the_only_one_and_its_offset_grows(wo
 async def test_without_voters_none_leads_while_the_master_is_away() -> None:
     with Server() as server:
         settings = Settings(storage_url=server.url, storage_retry_ms=100)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             server.kill()
             response = await describe(DirectWorker(engine, settings))
     partition = only(response, "topics", "partitions")

@@ -2,9 +2,9 @@
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import list_transactions
 from redbroker.broker.api.list_groups import API
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from tests.support.memberships import joined
 from tests.support.transactions import TransactionalProducer
@@ -73,7 +73,7 @@ async def test_clients_see_each_name_once_while_workers_come_and_go(workers: lis
     await first.engine.workers.deregister()
     assert await counts(first) == (8, 8), "the client has asked the other one just before"
     assert await counts(second) == (8, 8)
-    async with Engine.open(first.settings) as engine:
+    async with open_engine(first.settings) as engine:
         await engine.workers.register("127.0.0.1", 19_092, listeners=[("", "127.0.0.1", 19_092)])
         assert await counts(second) == (8, 8), "the client does not know the new worker yet"
         assert await counts(DirectWorker(engine, first.settings), second) == (8, 8)

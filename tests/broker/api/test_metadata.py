@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import create_topics
 from redbroker.broker.api.metadata import API
 from redbroker.broker.dispatch import read_request, respond
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from redbroker.wire.schema import NULL_UUID
 from tests.broker.api.calls import quick_at_both_ends
@@ -165,7 +165,7 @@ async def test_if_redis_is_unreachable_the_response_comes_from_the_cache(
     monkeypatch.setattr("redbroker.broker.state.leader_epochs.MAX_AGE_S", 0.0)
     with Server() as storage:
         settings = Settings(storage_url=storage.url, storage_timeout_ms=4_000)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             await engine.workers.register("127.0.0.1", 19_092)
             worker = DirectWorker(engine, settings)
             await worker.topic()

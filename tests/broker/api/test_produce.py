@@ -11,11 +11,11 @@ import anyio.lowlevel
 import pytest
 from fastcrc import crc32
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import create_topics, produce
 from redbroker.broker.api.produce import API
 from redbroker.broker.session import CloseConnection
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.metadata.topic import Topic
 from redbroker.settings.config import Settings
@@ -437,7 +437,7 @@ async def test_errors_of_redis_do_not_name_the_server() -> None:
     """Who may write to a topic need not know where Redis is."""
     with Server() as storage:
         settings = Settings(storage_url=storage.url)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             worker = DirectWorker(engine, settings)
             await worker.topic()
             with paused(storage), impatient(engine.storage, 300):

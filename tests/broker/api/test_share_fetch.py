@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import share_acknowledge, share_fetch, share_group_heartbeat
 from redbroker.broker.session import Session
 from redbroker.broker.state.connection_state import ConnectionState
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import ShareReader
@@ -36,7 +36,7 @@ STRICT = 1
 @pytest.fixture
 async def worker(valkey: Server) -> AsyncIterator[DirectWorker]:
     settings = Settings(storage_url=valkey.url, group_share_auto_offset_reset="earliest")
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         yield DirectWorker(engine, settings)
 
 
@@ -200,7 +200,7 @@ async def test_a_new_session_has_the_configs_that_were_set_at_another_worker(
     worker: DirectWorker, topic: Topic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker.engine.topics, "changed", lambda: None)  # the notification is late
-    async with Engine.open(worker.settings) as other:
+    async with open_engine(worker.settings) as other:
         await other.topics.configs.change_group("g", {"share.record.lock.duration.ms": "3000"})
         assert (await Member(worker, topic).fetch(max_records=0)).acquisition_lock_timeout_ms == 3000
 

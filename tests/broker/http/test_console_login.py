@@ -13,9 +13,9 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.server import Server, serving
-from redbroker.engine import Engine
 from redbroker.security.listeners import choose_console_mode
 from redbroker.settings.config import Settings
 from tests.broker.http.calls import port_of
@@ -39,7 +39,7 @@ async def echo(scope: Any, receive: Any, send: Any) -> None:
 async def worker(valkey: Valkey, **settings: Any) -> AsyncIterator[Server]:
     """Run a worker whose HTTP port has a console. The Kafka user alice exists."""
     given = Settings(storage_url=valkey.url, http_port=0, allow_anonymous=True, **settings)
-    async with Engine.open(given) as engine:
+    async with open_engine(given) as engine:
         await set_password(engine, "alice", PASSWORD)
         async with serving(engine, given, echo) as server:
             yield server

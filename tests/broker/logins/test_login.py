@@ -13,12 +13,12 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import APIS, Api, api_versions, fetch, metadata, produce, sasl_authenticate
 from redbroker.broker.logins.login import FAILED
 from redbroker.broker.logins.sasl import jwks
 from redbroker.broker.server import Server
-from redbroker.engine import Engine
 from redbroker.security.scram import Mechanism, ScramCredential, derive
 from tests.support.logins import PASSWORD, LoginClient, login_client, login_required, scram_final, set_password
 from tests.support.raw import framed
@@ -238,7 +238,7 @@ async def test_a_deleted_or_changed_user_is_disconnected_at_once(server: Server,
         await bob.scram("bob", "b")
         await set_password(server.engine, "alice", PASSWORD, Mechanism.SCRAM_SHA_512)
         assert not await scram.client.closed(0.05), "this login did not use the changed password"
-        async with Engine.open(server.settings) as other_process:
+        async with open_engine(server.settings) as other_process:
             await set_password(other_process, "alice", change)
         assert await scram.client.closed(3)
         assert await plain.client.closed(3)

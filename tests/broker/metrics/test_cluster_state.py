@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.broker.metrics.cluster import write_groups
 from redbroker.broker.metrics.group_series import sum_up_topics
 from redbroker.broker.metrics.problem_series import ProblemSeries
-from redbroker.engine import Engine
 from redbroker.engine.groups.lag import Backlog, GroupLag, Lag, Lags
 from redbroker.engine.groups.offsets import NO_COMMIT
 from redbroker.engine.rules.share_group import ShareHeartbeat
@@ -187,7 +187,7 @@ async def test_all_commits_are_read_before_the_logs(valkey: Server, monkeypatch:
 
         async def advance_and_load(name: str) -> object:
             if name == last_name:
-                async with Engine.open(Settings(storage_url=valkey.url)) as writer:
+                async with open_engine(Settings(storage_url=valkey.url)) as writer:
                     await put(writer, writer.topics.all()["orders"], 1)
                 await commit(engine, name, "orders", 1, 2)
             return await load_readings(name)
@@ -199,9 +199,9 @@ async def test_all_commits_are_read_before_the_logs(valkey: Server, monkeypatch:
 @pytest.mark.parametrize("finds_problems", [False, True])
 async def test_doctor_reads_each_lag_once(valkey: Server, read_groups: list[str], finds_problems: bool) -> None:
     settings = Settings(storage_url=valkey.url)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await create_handled_topics(engine, 1)
-    await examine(settings, finds_problems=finds_problems)
+    await examine(settings, EXTENSIONS, finds_problems=finds_problems)
     assert read_groups == ["billing"]
 
 

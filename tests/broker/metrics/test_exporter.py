@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.metrics.cluster_state import select_diverse_names
 from redbroker.broker.server import Server as Worker
 from redbroker.broker.server import serving
@@ -51,7 +52,7 @@ async def workers(url: str, count: int, **settings: object) -> AsyncIterator[lis
         served = []
         for _ in range(count):
             options = Settings.load(storage_url=url, port=0, metrics_age_ms=0, drain_ms=100, **settings)
-            engine = await stack.enter_async_context(Engine.open(options))
+            engine = await stack.enter_async_context(open_engine(options))
             served.append(await stack.enter_async_context(serving(engine, options)))
         await until(lambda: all(len(each.engine.workers.live()) == count for each in served))
         yield served

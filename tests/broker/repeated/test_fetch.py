@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import fetch
 from redbroker.broker.connections import connection
@@ -77,7 +78,7 @@ def short(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
 @pytest.fixture
 async def server(settings: Settings) -> AsyncIterator[Server]:
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         for name in TOPICS:
             await engine.topics.create(name, 2, {})
         async with serving(engine, settings) as server:
@@ -243,7 +244,7 @@ async def test_both_ways_return_the_same_bytes(
 ) -> None:
     dice = random.Random(version)
     forgotten = Offsets()
-    async with Engine.open(settings) as other, Both(server, version, session, isolation_level=isolation) as both:
+    async with open_engine(settings) as other, Both(server, version, session, isolation_level=isolation) as both:
         for _ in range(40):
             if dice.random() < 0.2:  # another partition is forgotten, and the last one returns
                 key = dice.choice(list(both.ends))
@@ -270,7 +271,7 @@ async def test_a_wait_ends_in_time(server: Server, short: list[bool], session: b
 async def test_an_idle_consumer_learns_what_nothing_announces(
     server: Server, settings: Settings, monkeypatch: Any
 ) -> None:
-    async with Engine.open(settings) as other, Both(server) as both:
+    async with open_engine(settings) as other, Both(server) as both:
         consumer = both.consumers[0]
         consumer.fields["max_wait_ms"] = 10
         await other.log.trim([(other.topics.all()["orders"], 0, 1)])
@@ -357,7 +358,7 @@ async def test_the_deletion_of_an_empty_topic_ends_the_wait_with_an_error(server
 
 async def test_a_deleted_log_is_an_error_before_the_topics_are_reloaded(server: Server, settings: Settings) -> None:
     consumer, answer = await following(server, max_wait_ms=20_000)
-    async with Engine.open(settings) as other:
+    async with open_engine(settings) as other:
         await other.topics._deletions.drop(other.topics.all()["orders"])
     async with asyncio.timeout(10):
         assert (await answer).error_code

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import metadata, produce
 from redbroker.broker.repeated.produce import RepeatedProduce
 from redbroker.broker.server import Server, serving
-from redbroker.engine import Engine
 from redbroker.engine.log.appends import PendingBatches
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
@@ -50,7 +50,7 @@ async def server(valkey: Any) -> AsyncIterator[Server]:
         acls=True,
         allow_everyone_if_no_acl_found=True,
     )
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         for name in NAMES:
             await engine.topics.create(name, 2, {"max.message.bytes": "5000"})
         async with serving(engine, settings) as server:

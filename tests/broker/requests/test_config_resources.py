@@ -15,10 +15,10 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import describe_configs
 from redbroker.broker.requests.config_resources import format_log_dir
 from redbroker.broker.server import serving
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.worker import DirectWorker, only
 
@@ -85,7 +85,7 @@ CHANGES: list[tuple[str, Mapping[str, str | None], str]] = [
 @pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")
 async def test_tiered_topics_can_have_the_configs_that_kafka_allows(valkey: Any, monkeypatch: Any) -> None:
     settings = Settings(storage_url=valkey.unix_url, key_prefix="tiered-configs", port=0)  # type: ignore[call-arg]
-    async with Engine.open(settings) as engine, serving(engine, settings) as server:
+    async with open_engine(settings) as engine, serving(engine, settings) as server:
         monkeypatch.setattr(engine.topics, "_tier_problem", lambda: None)
         admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{server.port}"})
         node_id = str(engine.workers.node_id)

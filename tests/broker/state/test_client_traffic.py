@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.broker.session import ANONYMOUS
 from redbroker.broker.state.client_traffic import USER_CLIENTS_MAX, ClientTraffic
 from redbroker.broker.state.connection_state import ConnectionState
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 @pytest.fixture
 async def engine() -> AsyncIterator[Engine]:
     loop = asyncio.get_running_loop()
-    async with Engine.in_memory(Settings(), lambda: 1_700_000_000_000 + int(loop.time() * 1000)) as engine:
+    async with open_in_memory(Settings(), lambda: 1_700_000_000_000 + int(loop.time() * 1000)) as engine:
         yield engine
 
 

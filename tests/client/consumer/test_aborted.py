@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker import Connection
 from redbroker.app.testing.app_test import MemoryConnection
 from redbroker.client.clock import ManualClock
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.log.log import StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction

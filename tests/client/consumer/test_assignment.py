@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection
 from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.assignment import Assignment
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener
 from redbroker.client.consumer.fetch_buffer import FetchBuffer

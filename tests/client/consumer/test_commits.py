@@ -9,10 +9,9 @@ from unittest import mock
 
 import pytest
 
+from redbroker import Connection, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
-from redbroker.client.producer.producer import Producer
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection, Consumer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
-from redbroker.client.consumer.consumer import CLOSED, Consumer, RebalanceListener
+from redbroker.client.consumer.consumer import CLOSED, RebalanceListener
 from redbroker.client.consumer.partition_state import LogTruncatedError
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
 from redbroker.engine.rules.reconciliation import LEAVE

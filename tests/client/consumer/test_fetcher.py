@@ -11,13 +11,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from redbroker import Connection, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.fetcher import Fetcher
 from redbroker.client.consumer.partition_state import PartitionState
-from redbroker.client.producer.producer import Producer
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.fetches import LogFetches
 from redbroker.engine.log.log import Log, ReadResult

@@ -2,9 +2,9 @@
 
 import pytest
 
+from redbroker import Connection
 from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader
 

@@ -8,10 +8,9 @@ from unittest import mock
 
 import pytest
 
+from redbroker import Connection, Consumer
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import RebalanceListener
-from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.consumer.lost_commits import CHECK_S, LostCommits
 from redbroker.client.consumer.stored_results import StoredResults
 from redbroker.engine.groups.offsets import UNSTABLE, Commit

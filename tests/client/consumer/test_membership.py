@@ -14,13 +14,13 @@ from uuid import uuid4
 
 import pytest
 
+from redbroker import Connection, Consumer
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.client.consumer import membership
 from redbroker.client.consumer.config import ConsumerConfig
-from redbroker.client.consumer.consumer import Consumer, RebalanceListener
+from redbroker.client.consumer.consumer import RebalanceListener
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.rules.assigned_group import HeartbeatResponse
 from redbroker.engine.rules.assignors import NO_PARTITIONS, Partitions
@@ -95,7 +95,7 @@ async def test_a_pattern_matches_topics_created_later(connection: Connection) ->
 
 MEMBER = """
 import asyncio, sys
-from redbroker.client.consumer.consumer import Consumer
+from redbroker import Consumer
 async def main():
     async with Consumer("orders", storage=sys.argv[1], group_id="billing", session_timeout_ms=1000) as consumer:
         while len(consumer.assignment()) < 2:

@@ -5,9 +5,8 @@ import time
 
 import pytest
 
-from redbroker.client.connection import Connection
+from redbroker import Connection, Consumer
 from redbroker.client.consumer import presence
-from redbroker.client.consumer.consumer import Consumer
 from redbroker.engine import pauses
 from redbroker.engine.keys import GroupKeys
 from tests.support.servers import Server

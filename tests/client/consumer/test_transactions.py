@@ -5,10 +5,8 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection, Consumer, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.connection import Connection
-from redbroker.client.consumer.consumer import Consumer
-from redbroker.client.producer.producer import Producer
 from tests.client.consumer.test_work import results
 from tests.support.reading import FIRST, committed, orders, reader
 

@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection, Producer
 from redbroker.base.errors import KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.errors import DeliveryError, Fenced, SerializationError
-from redbroker.client.producer.producer import Producer
 from redbroker.engine.keys import GroupKeys
 from tests.support.reading import FIRST, append, committed, orders, reader, values
 from tests.support.repetitions import quick_and_long

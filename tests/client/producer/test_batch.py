@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.client.producer.producer import Producer
+from redbroker import Producer
 from redbroker.wire.compression import GZIP, NONE
 from redbroker.wire.records import iter_records, read_header
 from tests.support.engines import read_partition

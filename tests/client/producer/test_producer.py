@@ -11,13 +11,12 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.client.errors import BufferFullError, DeliveryError, SerializationError
 from redbroker.client.producer.delivery import Delivery
 from redbroker.client.producer.partitioning import STICK_BYTES
-from redbroker.client.producer.producer import Producer
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import SettingsError
 from redbroker.wire.compression import CODECS

@@ -5,10 +5,9 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.errors import Aborted, DeliveryError, Fenced
-from redbroker.client.producer.producer import Producer
 from tests.engine.transactions.test_transactions import failing_appends
 from tests.support.errors import raises_code
 from tests.support.reading import reader

@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from redbroker import Consumer, Context, Producer, RedBroker, Retry, TopicPartition
+from redbroker import Connection, Consumer, Context, Producer, RedBroker, Retry, TopicPartition
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.remote import leaders
 from redbroker.client.remote.channel import Channel
 from redbroker.settings.config import SettingsError

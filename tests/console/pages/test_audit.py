@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from redbroker import Admin, Connection
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import create_topics, delete_topics
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.server import serving
 from redbroker.broker.session import Session
-from redbroker.engine import Engine
 from redbroker.engine.audit.stored_audit import Line, Part
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.redis.permissions import format_acl_rules
@@ -64,7 +64,7 @@ async def test_it_has_the_events_of_all_workers_after_they_have_stopped(site: Si
         super_users=("root",),
     )
     async with AsyncExitStack() as stack:
-        engines = [await stack.enter_async_context(Engine.open(settings)) for _ in range(2)]
+        engines = [await stack.enter_async_context(open_engine(settings)) for _ in range(2)]
         for user in ("root", "eve"):
             await set_password(engines[0], user, PASSWORD)
         first, second = [await stack.enter_async_context(serving(engine, settings)) for engine in engines]
@@ -98,7 +98,7 @@ def test_without_a_worker_it_has_apps_commands_and_other_consoles_and_with_one_n
 
     async def worker(connection: Connection) -> None:
         settings = Settings(storage_url=site.storage, port=0)
-        async with Engine.open(settings) as engine, serving(engine, settings):
+        async with open_engine(settings) as engine, serving(engine, settings):
             await until(lambda: caplog.text.count('"author"') == 2)
             await until(lambda: not valkey.command("EXISTS", MetaKeys("rb").taken, SecurityKeys("rb").taken))
 

@@ -17,6 +17,7 @@ from redbroker import Connection
 from redbroker.admin.reports.problems import storage_state
 from redbroker.admin.reports.problems.storage_state import Master, StorageState
 from redbroker.admin.reports.service_facts import GroupFacts, LivingMember, ServiceFacts
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import TopicPartition
 from redbroker.console import checkup, problem_report
 from redbroker.console.checkup import Checkup
@@ -282,7 +283,7 @@ def test_a_newcomer_copies_the_commands_and_sees_the_topic_appear(site: Site, ta
 
 
 async def test_a_console_that_starts_later_learns_from_a_worker_that_redis_was_emptied(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, worker_timeout_ms=3_600_000)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, worker_timeout_ms=3_600_000)) as engine:
         await engine.topics.create("orders", 1)
         await engine.topics.reload()
         await engine.workers.register("w", 1)

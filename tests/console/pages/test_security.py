@@ -15,6 +15,7 @@ import pytest
 
 from redbroker import Connection
 from redbroker.admin.acls import format_as_word
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import (
     alter_client_quotas,
@@ -30,7 +31,6 @@ from redbroker.broker.server import Server, serving
 from redbroker.console.hosting.proxy import Proxy
 from redbroker.console.hosting.serving import serve
 from redbroker.console.pages import acls, quotas, users
-from redbroker.engine import Engine
 from redbroker.engine.metadata.security import Security
 from redbroker.security.acls import AclBinding
 from redbroker.security.permissions import Permission
@@ -123,7 +123,7 @@ async def worker(valkey: Valkey, *, own_port: str = "", **settings: Any) -> Asyn
     given = Settings(storage_url=valkey.url, http_port=0, **settings)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        async with Engine.open(given) as engine, serving(engine, given, Proxy(port, "s")) as server:
+        async with open_engine(given) as engine, serving(engine, given, Proxy(port, "s")) as server:
             await engine.security.change(**TABLES)
             secret = "" if own_port else "s"
             of_worker = own_port != "console"

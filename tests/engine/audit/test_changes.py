@@ -12,9 +12,9 @@ import pytest
 import typer
 
 from redbroker import Admin, TopicPartition
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.application import build_application
-from redbroker.engine import Engine
 from redbroker.engine.audit import changes
 from redbroker.engine.audit.changes import UnloggedChanges
 from redbroker.engine.keys import MetaKeys
@@ -87,7 +87,7 @@ def test_every_command_that_changes_something_leaves_a_note(
     (tmp_path / "lines").write_text("one\n")
 
     async def begin() -> None:
-        async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
             producer = TransactionalProducer(engine)
             await producer.begin()
             await producer.write(await engine.topics.create("ledger", 1))
@@ -184,7 +184,7 @@ def test_a_change_whose_reply_is_lost_has_a_note(valkey: Server, monkeypatch: py
 
 def test_notes_that_a_killed_worker_has_taken_are_not_lost(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
-        async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
             engine.changes.author = "root@ops-1"
             await engine.changes.record("delete topic", topic="orders")
             killed, other = (UnloggedChanges(engine.storage, MetaKeys("rb")) for _ in range(2))

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.audit import stored_audit
@@ -26,7 +27,7 @@ KEYS = SecurityKeys("rb")
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.url)) as opened:
+    async with open_engine(Settings(storage_url=valkey.url)) as opened:
         yield opened
 
 
@@ -49,7 +50,7 @@ def server(request: pytest.FixtureRequest) -> Server:
 
 async def test_a_part_never_needs_more_memory_than_its_limit(server: Server) -> None:
     """Lines of a little more than 2 KiB need most."""
-    async with Engine.open(Settings(storage_url=server.url)) as engine:
+    async with open_engine(Settings(storage_url=server.url)) as engine:
         for size in (0, 150, 1_300, 1_960, 2_000, 2_500, 4_100):
             server.command("DEL", KEYS.audit_logins, KEYS.audit_clients)
             await flood(engine, server, size)
@@ -102,7 +103,7 @@ async def test_lost_replies_and_repeated_scripts_double_no_line(engine: Engine) 
 
 async def test_lines_wait_while_redis_hangs(valkey: Server) -> None:
     """Redis runs the first attempt when it continues."""
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         stored = engine.stored_audit
         stored.add(Part.CLIENTS, line(0))
         while not await stored.send():
@@ -113,7 +114,7 @@ async def test_lines_wait_while_redis_hangs(valkey: Server) -> None:
             stored.add(Part.CLIENTS, line(2))
         while not await stored.send():
             pass
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         assert await numbers(engine, Part.CLIENTS) == [0, 1, 2]
 
 
@@ -141,7 +142,7 @@ async def test_a_full_redis_stores_changes_and_the_rest_waits_or_is_counted(
 async def test_the_user_of_workers_has_all_permissions_and_that_of_apps_has_none(valkey: Server) -> None:
     valkey.command("ACL", "SETUSER", "audited", ">secret", *format_acl_rules("rb", worker=False).split())
     try:
-        async with Engine.open(Settings(storage_url=valkey.url.replace("//", "//audited:secret@"))) as engine:
+        async with open_engine(Settings(storage_url=valkey.url.replace("//", "//audited:secret@"))) as engine:
             engine.stored_audit.add(Part.CLIENTS, line(1))
             assert not await engine.stored_audit.send()
             for part in Part:

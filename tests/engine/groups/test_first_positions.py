@@ -9,6 +9,7 @@ from confluent_kafka import Consumer
 
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -26,7 +27,7 @@ FIRST = TopicPartition("orders", 0)
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.url, group_consumer_assignment_interval_ms=0)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, group_consumer_assignment_interval_ms=0)) as engine:
         await engine.topics.create("orders", 4)
         for partition in range(4):
             await write(engine, "orders", partition, 3, ago_s=86_400)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups import event_batch
@@ -720,7 +721,7 @@ async def test_a_deleted_group_is_not_listed_again(valkey: Server) -> None:
 
 
 async def test_a_summary_that_cannot_be_read_hides_no_group(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         for name in ("a", "b"):
             await engine.groups.group_list.add(name, None)
         valkey.command("HSET", "rb:{meta}:groups", "a", '{"later": 1}')

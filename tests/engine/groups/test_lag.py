@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -71,14 +72,14 @@ async def test_partitions_without_a_commit_count_from_the_log_start_offset(engin
 
 
 async def test_the_engine_in_memory_returns_the_same() -> None:
-    async with Engine.in_memory(Settings(), now_ms=lambda: int(time.time() * 1000)) as engine:
+    async with open_in_memory(Settings(), now_ms=lambda: int(time.time() * 1000)) as engine:
         await check_positions(engine)
 
 
 async def test_records_after_the_high_watermark_are_no_lag() -> None:
     with Server() as master, Server("--replicaof", f"127.0.0.1 {master.port}") as replica:
         await until(lambda: "state=online" in master.info("slave0"))
-        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             await engine.topics.create("orders", 1)
             await write(engine, "orders", 0, 3)
             await engine.offsets.commit("readers", [Commit("orders", 0, 1)])
@@ -90,7 +91,7 @@ async def test_records_after_the_high_watermark_are_no_lag() -> None:
 
 
 async def test_an_invalid_name_is_an_error_of_that_group_only(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         invalid, unknown = await engine.lags.read(["", "unknown"])
     assert code_of(invalid) is ErrorCode.INVALID_GROUP_ID
     assert unknown == GroupLag(None, {})

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
@@ -122,7 +123,7 @@ async def test_the_transactions_of_a_group_expire_only_while_it_has_no_offsets(
 @pytest.mark.virtual_time
 async def test_a_group_forgets_old_producers_unless_their_transaction_is_open() -> None:
     now_ms = 1_800_000_000_000
-    async with Engine.in_memory(Settings(), lambda: now_ms) as engine:
+    async with open_in_memory(Settings(), lambda: now_ms) as engine:
         await engine.topics.create("orders", 1, {})
         for name in ("open", "old", "recent", "new"):
             now_ms += 13 * 3_600_000

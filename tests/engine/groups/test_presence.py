@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.client.clock import ManualClock
 from redbroker.engine import Engine
 from redbroker.engine.keys import GroupKeys
@@ -20,7 +21,7 @@ KEY = GroupKeys("rb", "q").presence
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
     """An engine with the members `a` and `b` in the share group `q`. Both are present, with `+a` and `+b`."""
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         await engine.topics.ensure("q", partitions=1)
         for member_id in "ab":
             await engine.groups.share_heartbeat("q", ShareHeartbeat(member_id, JOIN, topics=("q",)))
@@ -101,7 +102,7 @@ async def test_nothing_stays_of_members_that_have_ended(engine: Engine, valkey: 
 )
 async def test_repeated_takeovers_of_partitions_back_off(age_s: int, delay_s: int, next_delay_s: int | None) -> None:
     clock = ManualClock()
-    async with Engine.in_memory(Settings(), clock.now_ms) as engine:
+    async with open_in_memory(Settings(), clock.now_ms) as engine:
         keys = GroupKeys("rb", "q")
         call = partial(engine.storage.call, keys.head)
         takeover = f"{clock.now_ms() - age_s * 1000} {delay_s * 1000}"

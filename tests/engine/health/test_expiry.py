@@ -9,6 +9,7 @@ import pytest
 
 import redbroker
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health.expiry import Expiry
@@ -46,7 +47,7 @@ def server() -> Iterator[Server]:
 @pytest.fixture
 async def engine(server: Server) -> AsyncIterator[Engine]:
     server.command("FLUSHALL")
-    async with Engine.open(Settings(storage_url=server.url)) as engine:
+    async with open_engine(Settings(storage_url=server.url)) as engine:
         yield engine
 
 

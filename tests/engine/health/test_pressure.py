@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.health.pressure import parse_memory_share
@@ -42,7 +43,7 @@ async def engine(full: Server) -> AsyncIterator[Engine]:
         memory_check_ms=60_000,
         throttle_ms_max=500,
     )
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         yield engine
 
 
@@ -91,10 +92,10 @@ async def test_producers_are_slowed_down_then_rejected_until_retention_frees_mem
 
 
 async def test_the_first_record_of_a_new_process_is_rejected_if_memory_is_full(full: Server) -> None:
-    async with Engine.open(Settings(storage_url=full.url)) as engine:
+    async with open_engine(Settings(storage_url=full.url)) as engine:
         topic = await engine.topics.create("t")
     full.command("CONFIG", "SET", "maxmemory", "1000")
-    async with Engine.open(Settings(storage_url=full.url)) as engine:
+    async with open_engine(Settings(storage_url=full.url)) as engine:
         result = await put(engine, topic)
     assert isinstance(result, KafkaError)
     assert "RedBroker rejects records (memory.refuse.share)" in result.message
@@ -108,7 +109,7 @@ async def test_old_records_are_deleted_sooner_if_memory_is_short(full: Server) -
         memory_check_ms=20,
         retention_bytes_check_ms=20,
     )
-    async with Engine.open(settings) as engine, asyncio.timeout(20):
+    async with open_engine(settings) as engine, asyncio.timeout(20):
         old = await engine.topics.create("old")
         bounded = await engine.topics.create("bounded", configs={"retention.bytes": "1000000"})
 
@@ -141,7 +142,7 @@ def test_the_used_memory_excludes_what_redis_excludes() -> None:
 async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_others() -> None:
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
         settings = Settings(storage_url=cluster.url, storage_timeout_ms=10_000, memory_check_ms=60_000)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             pressure = engine.pressure
             home = cluster.master_of(key_slot(b"rb:{meta}:workers"))
             hanging, other = (node for node in cluster.nodes if node is not home)
@@ -168,7 +169,7 @@ async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_othe
 
 
 async def test_many_workers_check_less_often_until_a_master_could_fill_up(full: Server) -> None:
-    async with Engine.open(Settings(storage_url=full.url)) as engine:
+    async with open_engine(Settings(storage_url=full.url)) as engine:
 
         async def pause_s(maxmemory: str) -> float:
             full.command("CONFIG", "SET", "maxmemory", maxmemory)

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.health.status import RecordCount
@@ -61,7 +62,7 @@ async def test_transactions_hide_offsets(engine: Engine, seed: int) -> None:
 
 
 async def test_many_calls_count_a_long_log_and_few_count_the_rest_by_offsets(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         topic = await engine.topics.create("orders", 1)
         writer = LogWriter(engine.log, topic, 7)
         for _ in range(600):
@@ -74,7 +75,7 @@ async def test_many_calls_count_a_long_log_and_few_count_the_rest_by_offsets(val
 
 @pytest.mark.parametrize("field", ["next", "epoch", "written"])
 async def test_a_damaged_partition_is_an_error_for_no_other(valkey: Server, field: str) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         topic = await engine.topics.create("orders", 2)
         await plain(engine, topic, 3)
         valkey.command("HSET", "rb:{orders:1}:state", field, "damaged")

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.base.types import TopicPartition
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health import memory, unwritten
 from redbroker.engine.slots import key_slot
@@ -36,23 +36,23 @@ async def test_a_scrape_and_doctor_need_few_commands_for_a_topic(
 ) -> None:
     monkeypatch.setattr(memory, "RENEWED_MAX", 0)  # this cost does not grow with the cluster
     settings = Settings(storage_url=valkey.url)
-    empty_count = await count_commands(valkey, examine(settings, finds_problems=True))
+    empty_count = await count_commands(valkey, examine(settings, EXTENSIONS, finds_problems=True))
     async with workers(valkey.url, 1) as [worker]:
         await create_handled_topics(worker.engine, 20)
         await worker.engine.groups.refresh_list()
         counts = [await count_commands(valkey, worker.exporter.render()) for _ in range(3)]
     assert 20 * 16 <= min(counts) <= 20 * 22  # the worker's background tasks can add to one of them
-    assert await count_commands(valkey, examine(settings, finds_problems=True)) <= empty_count + 20 * 40
+    assert await count_commands(valkey, examine(settings, EXTENSIONS, finds_problems=True)) <= empty_count + 20 * 40
 
 
 async def test_a_partition_whose_records_or_state_are_gone_is_not_unwritten(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         topic = await engine.topics.create(RETRIES, 4)
         await put(engine, topic, 1, partition=0)
         await put(engine, topic, 1, partition=1)
         await engine.log.trim([(topic, 1, 1)])
         valkey.command("DEL", engine.log.partitions.get(topic, 2).keys.state)
-        async with Engine.open(Settings(storage_url=valkey.url, key_prefix="other")) as neighbour:
+        async with open_engine(Settings(storage_url=valkey.url, key_prefix="other")) as neighbour:
             await neighbour.topics.create(RETRIES, 4)
         assert await engine.status.find_unwritten_retries(MANY_READS) == {TopicPartition(RETRIES, 3)}
 
@@ -68,7 +68,7 @@ async def test_a_partition_whose_records_or_state_are_gone_is_not_unwritten(valk
 )
 async def test_nothing_is_skipped_without_a_cheap_and_reliable_scan(command: tuple[str, ...]) -> None:
     with Server() as server:
-        async with Engine.open(Settings(storage_url=server.url)) as engine:
+        async with open_engine(Settings(storage_url=server.url)) as engine:
             await engine.topics.create(RETRIES, 1)
             assert await engine.status.find_unwritten_retries(MANY_READS)
             server.command(*command)
@@ -87,13 +87,13 @@ async def test_a_scan_across_a_restart_proves_nothing(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(unwritten, "_scan", scan_and_restart)
     with Server() as server:
-        async with Engine.open(Settings(storage_url=server.url)) as engine:
+        async with open_engine(Settings(storage_url=server.url)) as engine:
             await engine.topics.create(RETRIES, 1)
             assert not await engine.status.find_unwritten_retries(MANY_READS)
 
 
 async def test_a_log_that_has_moved_before_its_state_is_not_unwritten(cluster: Cluster) -> None:
-    async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+    async with open_engine(Settings(storage_url=cluster.url)) as engine:
         topic = await engine.topics.create(RETRIES, 12)
         await put(engine, topic, 1)
         assert len(await engine.status.find_unwritten_retries(MANY_READS)) == 11
@@ -126,7 +126,7 @@ async def test_an_atomic_move_shows_no_half_partition(monkeypatch: pytest.Monkey
         return partitions
 
     with a_cluster(2, 0, "--enable-debug-command", "local", "--cluster-node-timeout", "60000") as cluster:
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             topic = await engine.topics.create(RETRIES, 12)
             slot = key_slot(engine.log.partitions.get(topic, 0).keys.log)
             source = cluster.master_of(slot)
@@ -144,18 +144,18 @@ async def test_an_atomic_move_shows_no_half_partition(monkeypatch: pytest.Monkey
 async def test_the_loss_of_the_only_retry_is_found(witness: str) -> None:
     with Server() as server:
         settings = Settings(storage_url=server.url)
-        async with Engine.open(settings) as observer:
+        async with open_engine(settings) as observer:
             await create_handled_topics(observer, 3)
             if witness == "commit":  # in a cluster, it is on another master than its log
                 await observer.offsets.commit("billing", [Commit(RETRIES, 1, 1, leader_epoch=1)])
                 await asyncio.sleep(1)  # leader epochs have the time in seconds
             server.command("SAVE")
-            async with Engine.open(settings) as writer:
+            async with open_engine(settings) as writer:
                 await put(writer, writer.topics.all()[RETRIES], 1, partition=1)
             if witness == "earlier report":
                 await observer.lags.read(["billing"])
             await asyncio.to_thread(server.restart)
             if witness == "earlier report":
                 await observer.lags.read(["billing"])
-        facts, _ = await examine(settings)
+        facts, _ = await examine(settings, EXTENSIONS)
     assert [(loss["topic"], loss["records"]) for loss in facts["losses"]] == [(RETRIES, 1)]

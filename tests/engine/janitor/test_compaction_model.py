@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.base.errors import value_or_raise
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read
@@ -42,7 +43,7 @@ def clock() -> Clock:
 
 @pytest.fixture
 async def engine(clock: Clock) -> AsyncIterator[Engine]:
-    async with Engine.in_memory(Settings(num_partitions=1, compaction_cpu_share=1), lambda: clock.now_ms) as opened:
+    async with open_in_memory(Settings(num_partitions=1, compaction_cpu_share=1), lambda: clock.now_ms) as opened:
         yield opened
 
 
@@ -191,7 +192,7 @@ async def test_an_open_transaction_holds_the_compaction(engine: Engine, clock: C
 
 
 async def test_redis_has_nothing_of_a_deleted_key(valkey: Any) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
         topic = await create(engine, {"segment.ms": "1", "delete.retention.ms": "1"})
         await put(engine, topic, (b"ann-key", b"address"))
         await put(engine, topic, (b"ann-key", None))

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
@@ -36,7 +37,7 @@ async def test_retention_and_compaction_run_in_the_background(valkey: Any) -> No
         compaction_dirty_bytes_min=0,
         num_partitions=1,
     )
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         short = await engine.topics.create("short", configs={"retention.ms": "1"})
         compacted = await engine.topics.create("compacted", configs={"cleanup.policy": "compact"})
         await put(engine, short, 20)
@@ -51,7 +52,7 @@ async def test_the_broker_configs_of_the_cleaner_apply_at_once(valkey: Any) -> N
     settings = Settings(
         storage_url=valkey.url, compaction_check_ms=3_600_000, compaction_dirty_bytes_min=0, metadata_refresh_ms=100
     )
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         topic = await engine.topics.create("compacted", 1, {"cleanup.policy": "compact"})
         batches = [build_batch([Record(0, 1_000, b"%d" % (number % 50), b"", [])]) for number in range(100)]
         await engine.log.append([Append.of(topic, 0, batch) for batch in batches], acks=1, timeout_ms=1_000)
@@ -62,7 +63,7 @@ async def test_the_broker_configs_of_the_cleaner_apply_at_once(valkey: Any) -> N
 
 async def test_workers_share_the_partitions_and_take_over_from_each_other(valkey: Any) -> None:
     settings = Settings(storage_url=valkey.url, num_partitions=16)
-    async with Engine.open(settings) as one, Engine.open(settings) as two, Engine.open(settings) as client:
+    async with open_engine(settings) as one, open_engine(settings) as two, open_engine(settings) as client:
         await one.topics.create("t")
         assert len(await one.janitor.list_led_partitions()) == 16, (
             "without workers, the elected one cleans all partitions"
@@ -82,7 +83,7 @@ async def test_workers_share_the_partitions_and_take_over_from_each_other(valkey
 
 
 async def test_a_compaction_is_due_by_dirty_ratio_or_age_but_not_for_the_last_batch_alone(valkey: Any) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1, compaction_dirty_bytes_min=0)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, num_partitions=1, compaction_dirty_bytes_min=0)) as engine:
         topic = await engine.topics.create("t", configs={"cleanup.policy": "compact"})
         partition = engine.log.partitions.get(topic, 0)
         assert await engine.janitor.check_dirty_ratio(partition) is None
@@ -104,7 +105,7 @@ async def test_a_compaction_is_due_by_dirty_ratio_or_age_but_not_for_the_last_ba
 
 
 async def test_the_rest_of_an_unfinished_compaction_is_deleted(valkey: Any) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
         topic = await engine.topics.create("t", configs={"cleanup.policy": "compact"})
         await put(engine, topic, 3)
         keys = engine.log.partitions.get(topic, 0).keys
@@ -118,7 +119,7 @@ async def test_the_rest_of_an_unfinished_compaction_is_deleted(valkey: Any) -> N
 
 
 async def test_log_memory_returns_the_memory_of_each_partition(valkey: Any) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, num_partitions=2)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, num_partitions=2)) as engine:
         topic = await engine.topics.create("t")
         await put(engine, topic, 1_000)
         full, empty = await engine.log.measure_memory(topic)
@@ -135,7 +136,7 @@ async def test_a_master_that_hangs_does_not_stop_the_compaction_of_other_partiti
             compaction_dirty_bytes_min=0,
             compaction_check_ms=3_600_000,
         )
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             topic = await engine.topics.create("compacted", 24, {"cleanup.policy": "compact"})
             for number in range(24):
                 await put(engine, topic, 200, number)

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.janitor import movers
@@ -132,7 +133,7 @@ async def test_a_full_redis_rejects_new_events_and_delivers_the_others(
 async def test_the_rules_for_apps_suffice(valkey: Server) -> None:
     valkey.command("ACL", "SETUSER", "app", ">secret", *format_acl_rules("rb", worker=False).split())
     try:
-        async with Engine.open(Settings(storage_url=f"redis://app:secret@{valkey.address}")) as engine:
+        async with open_engine(Settings(storage_url=f"redis://app:secret@{valkey.address}")) as engine:
             topic = await engine.topics.create("orders", 1)
             producer = await engine.transactions.init_producer("billing", 60_000)
             await store(engine, topic, [an_event(1)])

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.janitor.retention import STEP_BYTES, STEP_ENTRIES
@@ -40,7 +41,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture(params=["valkey", *in_long("redis7")])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
-    async with Engine.open(
+    async with open_engine(
         Settings(storage_url=request.getfixturevalue(request.param).url, num_partitions=1)
     ) as engine:
         yield engine
@@ -245,7 +246,7 @@ async def test_old_batches_that_age_from_now_are_kept_and_others_are_not(engine:
 
 
 async def test_batches_without_a_timestamp_expire_in_a_full_redis(valkey: Any) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
         topic = await engine.topics.create("t", configs={"retention.ms": "1"})
         await put(engine, topic, -1)
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry, tumbling
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
@@ -37,7 +38,7 @@ def clock() -> Clock:
 
 @pytest.fixture
 async def engine(clock: Clock) -> AsyncIterator[Engine]:
-    async with Engine.in_memory(Settings(num_partitions=1, compaction_cpu_share=1), lambda: clock.now_ms) as opened:
+    async with open_in_memory(Settings(num_partitions=1, compaction_cpu_share=1), lambda: clock.now_ms) as opened:
         yield opened
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import ManualClock
 from redbroker.engine import Engine
@@ -53,10 +54,10 @@ REPLIES = {
 @pytest.fixture(params=["memory", "memory without private methods", "valkey"])
 async def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
     if request.param == "valkey":
-        opened = Engine.open(Settings(storage_url=request.getfixturevalue("valkey").url))
+        opened = open_engine(Settings(storage_url=request.getfixturevalue("valkey").url))
     else:
         monkeypatch.setattr(MemoryServer, "_send" if request.param == "memory" else "_call_directly", None)
-        opened = Engine.in_memory(Settings(), ManualClock().now_ms)
+        opened = open_in_memory(Settings(), ManualClock().now_ms)
     async with opened as engine:
         yield engine
 

@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from redbroker import KafkaError, Producer, RedBroker, __version__
+from redbroker.app.wiring.engine import open_engine, open_storage
 from redbroker.base.errors import ErrorCode
-from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.level import LEVEL, VERSIONS
 from redbroker.engine.scripts import script
@@ -36,7 +36,7 @@ def test_the_version_of_a_level_can_be_compared_with_that_of_a_process() -> None
 
 def test_a_process_that_is_too_old_for_the_data_does_not_start(valkey: Any) -> None:
     async def raise_level() -> None:
-        async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        async with open_engine(Settings(storage_url=valkey.url)) as engine:
             await engine.workers.raise_level(engine.durability, *LATER)
 
     async def start_app() -> None:
@@ -74,7 +74,7 @@ async def test_a_running_process_that_becomes_too_old_logs_it_once_and_changes_n
 ) -> None:
     """It cannot know what a later version has set meanwhile, such as a longer retention."""
     settings = Settings(storage_url=valkey.url)
-    async with Engine.open(settings) as engine, Producer(valkey.url) as producer:
+    async with open_engine(settings) as engine, Producer(valkey.url) as producer:
         await engine.topics.create("orders", 1, {"retention.ms": 1})
         await producer.send("orders", b"expired", timestamp_ms=1)
         await engine.workers.raise_level(engine.durability, *LATER)
@@ -91,7 +91,7 @@ async def test_a_running_process_that_becomes_too_old_logs_it_once_and_changes_n
 
 
 async def test_the_level_grows_only_when_all_workers_can_open_the_data(valkey: Any) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         workers = engine.workers
         storage = engine.storage
         await workers.register("localhost", 9092)
@@ -108,18 +108,18 @@ async def test_the_level_grows_only_when_all_workers_can_open_the_data(valkey: A
 
 @pytest.mark.parametrize("needs", [b"7", b"", b"v7 9.8"])
 async def test_a_level_in_an_unknown_form_is_a_later_one_and_is_not_lowered(valkey: Any, needs: bytes) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         await engine.storage.call(KEYS.needs, "SET", KEYS.needs, needs)
         with pytest.raises(KafkaError, match="The stored data need a later version of RedBroker"):
             await engine.topics.reload()
-    async with Engine.connect(Settings(storage_url=valkey.url)) as storage:
+    async with open_storage(Settings(storage_url=valkey.url)) as storage:
         await storage.run(script("raise_level"), (KEYS.needs, KEYS.versions, KEYS.changes), (LEVEL, VERSIONS[-1]))
     assert valkey.command("GET", KEYS.needs) == needs
 
 
 async def test_a_failover_cannot_lose_the_level_unnoticed(valkey: Any) -> None:
     """Otherwise, older processes could start and misread the data."""
-    async with Engine.open(Settings(storage_url=valkey.url, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, replicas=1)) as engine:
         engine.durability._timeout_ms = 200  # only for the replica
         for _ in range(2):
             with pytest.raises(KafkaError, match="REQUEST_TIMED_OUT"):

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata import list_copy as module
 from redbroker.engine.metadata.list_copy import ListCopy
@@ -82,7 +82,7 @@ async def test_after_redis_has_gone_back_everything_is_read(copy, valkey):
 
 async def test_groups_and_transactional_ids_note_their_changes(valkey, whole_reads):
     settings = Settings(storage_url=valkey.url, group_tend_ms=3_600_000)
-    async with Engine.open(settings) as reader, Engine.open(settings) as writer:
+    async with open_engine(settings) as reader, open_engine(settings) as writer:
         copies = [reader.groups.group_list._copy, reader.transactions._id_list]
         for name in ("first", "second", "third"):
             await writer.groups.group_list.add(name, None)
@@ -97,7 +97,7 @@ async def test_groups_and_transactional_ids_note_their_changes(valkey, whole_rea
 
 
 async def test_the_storage_in_memory_has_the_changes_too(whole_reads):
-    async with Engine.in_memory(Settings(group_tend_ms=3_600_000), lambda: 1_000) as engine:
+    async with open_in_memory(Settings(group_tend_ms=3_600_000), lambda: 1_000) as engine:
         copy = ListCopy(engine.storage, KEYS.groups, KEYS.changed_groups, KEYS.workers)
         for name in "ab":
             await copy.store(name, b"1")

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
-from redbroker.engine import Engine
 from redbroker.engine.keys import SecurityKeys
 from redbroker.engine.metadata import security
 from redbroker.settings.config import Settings
@@ -26,7 +26,7 @@ def settings(valkey: Any) -> Settings:
 
 async def test_a_change_reaches_the_other_processes(settings: Settings) -> None:
     async with AsyncExitStack() as stack:
-        one, other = [await stack.enter_async_context(Engine.open(settings)) for _ in range(2)]
+        one, other = [await stack.enter_async_context(open_engine(settings)) for _ in range(2)]
         await other.security.load()
         stack.callback(asyncio.create_task(other.security.run()).cancel)
         await one.security.change(users={"1:alice": "x"}, quotas={"a": "1", "b": "2"})
@@ -40,7 +40,7 @@ async def test_a_change_reaches_the_other_processes(settings: Settings) -> None:
 
 async def test_a_change_over_the_limit_changes_nothing(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(security, "ENTRIES_MAX", 2)
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await engine.security.change(acls={"a": "", "b": ""})
         with raises_code(ErrorCode.POLICY_VIOLATION):
             await engine.security.change(acls={"c": ""}, users={"1:alice": "x"})
@@ -49,7 +49,7 @@ async def test_a_change_over_the_limit_changes_nothing(settings: Settings, monke
 
 
 async def test_caches_are_asked_to_forget_only_after_a_change(settings: Settings) -> None:
-    async with Engine.open(settings) as engine:
+    async with open_engine(settings) as engine:
         await engine.security.load()
         calls: list[dict[str, bytes]] = []
         engine.security.on_change.append(lambda: calls.append(dict(engine.security.users)))
@@ -64,7 +64,7 @@ async def test_a_reload_reads_only_what_has_changed(settings: Settings, valkey: 
         return int(re.findall(r"total_net_output_bytes\D+(\d+)", str(valkey.command("INFO", "stats")))[0])
 
     many = {f"{number:01000}": "" for number in range(300)}
-    async with Engine.open(settings) as one, Engine.open(settings) as other:
+    async with open_engine(settings) as one, open_engine(settings) as other:
         await one.security.change(users=many, acls=many | {"old": ""}, quotas=many | {"old": "1"})
         await other.security.load()
         before = sent_bytes()
@@ -82,7 +82,7 @@ async def test_a_reload_reads_only_what_has_changed(settings: Settings, valkey: 
 @pytest.mark.parametrize("gap", ["no journal entry", "large change", "failover"])
 async def test_a_reload_reads_everything_if_the_journal_has_a_gap(settings: Settings, valkey: Any, gap: str) -> None:
     keys = SecurityKeys(settings.key_prefix)
-    async with Engine.open(settings) as one, Engine.open(settings) as other:
+    async with open_engine(settings) as one, open_engine(settings) as other:
         await one.security.change(acls={"kept": ""})
         version = valkey.command("HGET", keys.versions, "security")
         await one.security.change(acls={"revoked": ""})

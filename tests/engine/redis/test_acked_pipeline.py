@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
-from redbroker.engine import Engine
 from redbroker.engine.redis.acked_pipeline import WAIT_SLICE_MS
 from redbroker.engine.redis.pipeline import CHECK_S
 from redbroker.engine.slots import SLOTS, key_slot
@@ -222,5 +222,5 @@ async def test_acks_all_waits_for_a_replica_that_was_down_when_the_worker_starte
                 return [node[1] for node in first[2:]] == alone and "fail " in flags
 
             wait_until(replaced, 20, what="the old master fails and its replica is alone")
-            async with Engine.open(Settings(storage_url=witness.url)) as engine:
+            async with open_engine(Settings(storage_url=witness.url)) as engine:
                 assert (engine.durability.copies_default, engine.durability.replicas_max) == (2, 1)

@@ -13,7 +13,7 @@ from redis.credentials import CredentialProvider, UsernamePasswordCredentialProv
 
 from redbroker import Admin, Consumer, Producer, RedBroker
 from redbroker.base.errors import ErrorCode
-from redbroker.client.blocking import Producer as BlockingProducer
+from redbroker.blocking import Producer as BlockingProducer
 from redbroker.engine.redis import credentials, login_renewal
 from redbroker.engine.redis.connection import open_connection
 from redbroker.engine.redis.credentials import Credentials

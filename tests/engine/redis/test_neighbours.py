@@ -9,8 +9,8 @@ from prometheus_client import CollectorRegistry
 
 from redbroker import Connection, RedBroker
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.base.errors import KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.redis import neighbours
 from redbroker.engine.redis.permissions import format_acl_rules
@@ -58,10 +58,10 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
         fill(server, "large", 1, 5_000_000, expires=False, database=2)
     fill(server, "page:{7}:", 1_600, 10_000, database=int(case == "other database"))
     url = server.url.replace("//", "//app:secret@") if case == "no permissions" else server.url
-    async with Engine.open(Settings(storage_url=url, memory_check_ms=60_000)) as engine:
+    async with open_engine(Settings(storage_url=url, memory_check_ms=60_000)) as engine:
         assert int(server.info("used_memory")) > 0.9 * LIMIT
         assert not (engine.pressure.is_memory_short or engine.pressure.filling.is_set())
-        assert not [each for each in (await examine(engine.settings))[1] if "of maxmemory" in each.sentence]
+        assert not [each for each in (await examine(engine.settings, EXTENSIONS))[1] if "of maxmemory" in each.sentence]
         topic = await engine.topics.create("t", 1, {"retention.ms": "-1"})
         while not isinstance(result := await put(engine, topic), KafkaError):
             await engine.pressure.check()
@@ -92,7 +92,7 @@ async def test_a_cache_with_very_uneven_values_neither_counts_as_full_nor_hides_
     server.command("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
     server.command("EVAL", FILL, 0, small, count, 10, "EX", 7200)
     try:
-        async with Engine.open(Settings(storage_url=server.url, memory_check_ms=60_000)) as engine:
+        async with open_engine(Settings(storage_url=server.url, memory_check_ms=60_000)) as engine:
             assert int(server.info("used_memory")) > 0.85 * LIMIT and not engine.pressure.filling.is_set()
             topic = await engine.topics.create("t", 1, {"retention.ms": "-1"})
             while not isinstance(result := await put(engine, topic), KafkaError):
@@ -107,9 +107,13 @@ async def test_a_cache_with_very_uneven_values_neither_counts_as_full_nor_hides_
 
 async def test_a_shared_database_is_a_risk_that_stops_nothing(server: Server, caplog: pytest.LogCaptureFixture) -> None:
     async def risks() -> list[str]:
-        return [str(each) for each in (await examine(Settings(storage_url=server.url)))[1] if "FLUSHDB" in each.loses]
+        return [
+            str(each)
+            for each in (await examine(Settings(storage_url=server.url), EXTENSIONS))[1]
+            if "FLUSHDB" in each.loses
+        ]
 
-    async with Engine.open(Settings(storage_url=server.url, key_prefix="other")) as engine:
+    async with open_engine(Settings(storage_url=server.url, key_prefix="other")) as engine:
         await engine.topics.create("t")
     fill(server, "session-", 1, 1, database=1)
     assert await risks() == []
@@ -134,7 +138,7 @@ def test_doctor_shows_a_shared_database_but_does_not_fail_for_it() -> None:
 
 
 async def test_a_cluster_has_no_other_database_for_the_cache(cluster: Cluster) -> None:
-    async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+    async with open_engine(Settings(storage_url=cluster.url)) as engine:
         assert isinstance(engine.storage, RedisStorage)
         await engine.storage.call(b"page", "SET", "page", 1)
         try:
@@ -158,7 +162,7 @@ async def test_an_app_says_and_counts_that_its_data_are_gone(
         async with topics._read_lock:  # it looks only after another process has created a topic
             server.command("FLUSHDB")
             if is_used_again:
-                async with Engine.open(Settings(storage_url=server.url)) as other:
+                async with open_engine(Settings(storage_url=server.url)) as other:
                     await other.topics.create("mails")
         for _ in range(2):
             await topics.reload()

@@ -10,8 +10,8 @@ import pytest
 
 import redbroker.engine
 from redbroker import Consumer, Producer
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
-from redbroker.engine import Engine
 from redbroker.engine.redis import permissions
 from redbroker.engine.redis.permissions import COMMAND_IN_SCRIPT, SCRIPT_COMMANDS, format_acl_rules
 from redbroker.engine.scripts import list_lua_files
@@ -112,7 +112,7 @@ async def test_a_missing_right_is_named_before_anything_is_written(redis7: Serve
     redis7.command(*printed, ">secret", *rule.split())
     try:
         with pytest.raises(StorageError, match=named) as raised:
-            async with Engine.open(Settings(storage_url=f"redis://redbroker-app:secret@{redis7.address}")):
+            async with open_engine(Settings(storage_url=f"redis://redbroker-app:secret@{redis7.address}")):
                 pass
         assert raised.value.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED
         assert "redbroker doctor --redis-acl" in raised.value.message
@@ -125,7 +125,7 @@ async def test_strict_reports_that_the_settings_of_redis_cannot_be_read(caplog: 
     with Server("--appendonly", "yes") as server:
         server.command(*command("doctor", "--redis-acl", "app").out.split(), ">secret")
         url = f"redis://redbroker-app:secret@{server.address}"
-        async with Engine.open(Settings(storage_url=url, strict=True)):
+        async with open_engine(Settings(storage_url=url, strict=True)):
             assert "strict: the Redis user may not run CONFIG GET" in caplog.text
         assert server.command("ACL", "LOG") == []
 
@@ -152,7 +152,7 @@ async def test_a_replica_without_the_same_user_is_reported() -> None:
         settings = Settings(storage_url=f"redis://redbroker-app:secret@{master.address}")
 
         async def findings() -> list[str]:
-            async with Engine.open(settings) as engine:
+            async with open_engine(settings) as engine:
                 return [finding.sentence for finding in engine.findings if finding.server == replica.address]
 
         assert any("rejects the Redis user of its master" in each for each in await findings())
@@ -169,5 +169,5 @@ async def test_a_further_master_whose_scripts_cannot_run_info_is_refused(
     """The storage asks one master whether it is a service. This probe is the later one, which asks all."""
     monkeypatch.setattr(permissions, "INFO_PROBE", probe)
     with pytest.raises(StorageError, match=r"does not let scripts run INFO \(.*INFO.*; fix: start again"):
-        async with Engine.open(Settings(storage_url=valkey.url)):
+        async with open_engine(Settings(storage_url=valkey.url)):
             pass

@@ -9,9 +9,9 @@ from typing import Any, cast
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys
 from redbroker.engine.metadata.durability import Durability
@@ -45,12 +45,12 @@ def connected(master: Server) -> bool:
 async def test_a_worker_that_starts_while_the_replica_is_down_still_waits_for_it() -> None:
     with a_master() as (master, replica):
         settings = Settings(storage_url=master.url)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             assert (engine.durability.copies_default, engine.durability.source) == (2, "seen")
             assert await put(engine) is ErrorCode.NONE
         replica.kill()
         wait_until(lambda: not connected(master), what="replica is gone")
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             assert (engine.durability.copies_default, engine.durability.known_from) == (2, "1 replica seen so far")
             assert "0 of 1 replicas are connected" in {finding.sentence for finding in engine.risks}
             assert await put(engine) is ErrorCode.NOT_ENOUGH_REPLICAS
@@ -61,11 +61,11 @@ async def test_a_worker_that_starts_while_the_replica_is_down_still_waits_for_it
             assert replica.command("XLEN", "rb:{orders:0}:log") == 2
         replica.kill()
         wait_until(lambda: not connected(master), what="replica is gone")
-        async with Engine.open(Settings(storage_url=master.url, replicas=0)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=0)) as engine:
             assert (engine.durability.copies_default, engine.durability.source) == (1, "setting")
         assert master.command("HGET", REPLICAS, "recognized") == b"1", "a setting of one process concerns no other"
         master.command("DEL", REPLICAS)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             assert engine.durability.copies_default == 1
             assert await put(engine) is ErrorCode.NONE
 
@@ -74,7 +74,7 @@ async def test_a_running_worker_logs_once_that_a_replica_is_missing(caplog: pyte
     caplog.set_level(logging.INFO)
     with a_master() as (master, replica):
         settings = Settings(storage_url=master.url, metadata_refresh_ms=100)
-        async with Engine.open(settings):
+        async with open_engine(settings):
             await asyncio.to_thread(replica.kill)
             await until(lambda: "0 of 1 replicas are connected" in caplog.text)
             assert "DEL rb:{meta}:replicas" in caplog.text
@@ -105,7 +105,7 @@ async def test_a_missing_replica_is_logged_after_a_failover_in_a_cluster(caplog:
     with a_cluster(3, 1) as cluster:
         master = cluster.master_of(0)
         successor = cluster.replica_of(master)
-        async with Engine.open(Settings(storage_url=cluster.url, metadata_refresh_ms=100)):
+        async with open_engine(Settings(storage_url=cluster.url, metadata_refresh_ms=100)):
             master.kill()
             await until(lambda: f"{successor.address}: 0 of 1 replicas are connected" in caplog.text, 20)
             await asyncio.sleep(0.5)
@@ -114,7 +114,7 @@ async def test_a_missing_replica_is_logged_after_a_failover_in_a_cluster(caplog:
 
 async def test_a_replica_that_one_server_misses_for_a_moment_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     with a_cluster(1, 1, "--cluster-node-timeout", "15000") as cluster:
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             whole = engine.storage.topology
             [master] = whole.masters
             unlisted = master.named_replicas[0]._replace(address=None)
@@ -126,7 +126,7 @@ async def test_a_replica_that_one_server_misses_for_a_moment_is_not_logged(caplo
 async def test_all_workers_wait_for_a_new_replica(caplog: pytest.LogCaptureFixture) -> None:
     with Server() as master:
         settings = Settings(storage_url=master.url, metadata_refresh_ms=100)
-        async with Engine.open(settings) as here, Engine.open(settings) as there:
+        async with open_engine(settings) as here, open_engine(settings) as there:
             assert (here.durability.copies_default, there.durability.copies_default) == (1, 1)
             assert await put(here) is ErrorCode.NONE
             with caplog.at_level(logging.WARNING), Server("--replicaof", f"127.0.0.1 {master.port}") as replica:
@@ -139,11 +139,11 @@ async def test_all_workers_wait_for_a_new_replica(caplog: pytest.LogCaptureFixtu
 
 async def test_a_full_server_stores_the_count() -> None:
     with a_master() as (master, _):
-        async with Engine.open(Settings(storage_url=master.url)) as engine:
+        async with open_engine(Settings(storage_url=master.url)) as engine:
             await engine.topics.ensure("orders")
         master.command("DEL", REPLICAS)
         master.command("CONFIG", "SET", "maxmemory", "1")
-        async with Engine.open(Settings(storage_url=master.url)) as engine:
+        async with open_engine(Settings(storage_url=master.url)) as engine:
             assert engine.durability.copies_default == 2
         assert master.command("HGET", REPLICAS, "recognized") == b"1"
 
@@ -163,7 +163,7 @@ async def test_without_permission_for_cluster_shards_the_count_comes_from_cluste
                 node.command("ACL", "SETUSER", "default", "-cluster|nodes")
         topology = await discover(target)
         assert not topology.lists_unreachable
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             assert engine.durability.source == "seen"
             assert any("CLUSTER SHARDS" in each.sentence for each in await inspect(engine.storage, engine.settings))
     finally:
@@ -191,7 +191,7 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
         g_here = next(f"g{n}" for n in range(100) if key_slot(GroupKeys("rb", f"g{n}").state) in first_slots)
         g_there = next(f"g{n}" for n in range(100) if key_slot(GroupKeys("rb", f"g{n}").state) not in first_slots)
         settings = Settings(storage_url=cluster.url, metadata_refresh_ms=100, storage_timeout_ms=1_000)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             topic = await engine.topics.create("orders", 1 + max(here, there))
             durability = engine.durability
             assert str(durability) == "2 copies (1 replica by the cluster)"
@@ -247,7 +247,7 @@ async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
         second = cluster.add_replica(master)
         wait_until(lambda: second.info("master_link_status") == "up", what="the replica has its copy")
         here = next(n for n in range(100) if slot_of(n) < SLOTS // 3)
-        async with Engine.open(Settings(storage_url=cluster.url, metadata_refresh_ms=100)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url, metadata_refresh_ms=100)) as engine:
             await engine.topics.create("orders", 1 + here)
             await until(lambda: engine.durability.required_copies(None, 0) == 3)
             counts = set()
@@ -267,7 +267,7 @@ async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
             await until(lambda: dead(master), 15)
             await until(lambda: all(each.address.port != master.port for each in engine.storage.topology.masters), 15)
             assert await rejected(engine, here)
-            async with Engine.open(Settings(storage_url=cluster.url)) as late:
+            async with open_engine(Settings(storage_url=cluster.url)) as late:
                 # Redis 7.0 does not report which master the old one will follow. Each of the others has one replica.
                 assert late.durability.required_copies(None, 0) == (3 if binary == valkey_binary() else 2)
             master.start()
@@ -277,7 +277,7 @@ async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
 
 async def test_a_new_replica_counts_under_sentinel() -> None:
     with a_sentinel() as servers:
-        async with Engine.open(Settings(storage_url=servers.url, metadata_refresh_ms=100)) as engine:
+        async with open_engine(Settings(storage_url=servers.url, metadata_refresh_ms=100)) as engine:
             assert str(engine.durability) == "2 copies (1 replica by Sentinel)"
             await accepted(engine)
             servers.master.commands(*(("SET", f"k{n}", "x") for n in range(5_000)))

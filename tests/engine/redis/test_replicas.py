@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read
@@ -30,7 +31,7 @@ COUNTS_ALL = "acks=all counts every replication client as a replica"
 
 @contextlib.asynccontextmanager
 async def an_engine(url: str) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=url, metadata_refresh_ms=100)) as engine:
+    async with open_engine(Settings(storage_url=url, metadata_refresh_ms=100)) as engine:
         await engine.topics.ensure("orders")
         yield engine
 
@@ -113,7 +114,7 @@ async def test_a_replica_with_two_connections_counts_once() -> None:
 
 async def test_a_replica_that_returns_with_another_address_is_recognized() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, metadata_refresh_ms=60_000)) as engine:
+        async with open_engine(Settings(storage_url=master.url, metadata_refresh_ms=60_000)) as engine:
             await accepted(engine)
             replica.kill()
             wait_until(lambda: master.info("connected_slaves") == "0", what="the replica is gone")
@@ -134,22 +135,22 @@ async def test_with_sentinel_only_replicas_count() -> None:
         servers.kill_master()
         promoted = str(servers.replica.port).encode()
         wait_until(lambda: servers.sentinel.command("SENTINEL", "MASTER", "mymaster")[5] == promoted, what="a failover")
-        async with Engine.open(Settings(storage_url=servers.url)) as engine:
+        async with open_engine(Settings(storage_url=servers.url)) as engine:
             assert engine.durability.copies_default == 2  # the old master can return
 
 
 async def test_after_the_fix_of_doctor_a_removed_replica_no_longer_counts() -> None:
     with a_sentinel() as servers:
-        async with Engine.open(Settings(storage_url=servers.url)) as engine:
+        async with open_engine(Settings(storage_url=servers.url)) as engine:
             assert engine.durability.copies_default == 2
         servers.replica.kill()
         wait_until(lambda: servers.master.info("connected_slaves") == "0", what="the replica is gone")
-        async with Engine.open(Settings(storage_url=servers.url)) as engine:
+        async with open_engine(Settings(storage_url=servers.url)) as engine:
             [missing] = [each for each in engine.risks if "replicas are connected" in each.sentence]
             assert "SENTINEL RESET on every Sentinel, `DEL rb:{meta}:replicas`" in missing.fix
         servers.sentinel.command("SENTINEL", "RESET", "mymaster")
         servers.master.command("DEL", "rb:{meta}:replicas")
-        async with Engine.open(Settings(storage_url=servers.url)) as engine:
+        async with open_engine(Settings(storage_url=servers.url)) as engine:
             assert engine.durability.copies_default == 1
 
 
@@ -197,7 +198,7 @@ async def test_a_replica_that_changes_its_address_is_counted_again() -> None:
 async def test_without_permission_for_role_all_connections_count() -> None:
     with a_master() as (master, replica):
         master.command("ACL", "SETUSER", "default", "-role")
-        async with Engine.open(Settings(storage_url=master.url)) as engine:
+        async with open_engine(Settings(storage_url=master.url)) as engine:
             assert "+role" in (await findings(engine))[COUNTS_ALL], "also before the first write"
         async with an_engine(master.url) as engine:
             await accepted(engine)

@@ -7,6 +7,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.admin.doctor.findings import describe_acks_all
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
@@ -40,7 +41,7 @@ async def refusal(engine: Engine) -> str:
 async def test_a_refusal_names_the_line_with_which_writes_continue_in_every_process() -> None:
     with a_master(2) as (master, one, other):
         settings = Settings(storage_url=master.url)
-        async with Engine.open(settings) as engine, Engine.open(settings) as operator:
+        async with open_engine(settings) as engine, open_engine(settings) as operator:
             await accepted(engine)
             one.kill()
             for text in (await refusal(engine), describe_acks_all(engine.durability)):
@@ -72,7 +73,7 @@ async def test_an_app_with_a_schedule_waits_at_its_start_for_a_replica(caplog: p
 
 async def test_two_copies_acknowledge_nothing_while_the_third_is_promoted(monkeypatch: pytest.MonkeyPatch) -> None:
     with a_master(2) as (master, promoted, _):
-        async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
+        async with open_engine(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
             await accepted(engine)
             promoted.command("REPLICAOF", "NO", "ONE")
             assert await put(engine, timeout_ms=700) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
@@ -84,7 +85,7 @@ async def test_replicas_that_had_acknowledged_nothing_at_the_start_count(monkeyp
     listed = discovery.parse_replication_clients
     monkeypatch.setattr(discovery, "parse_replication_clients", lambda info: dict.fromkeys(listed(info), 0))
     with a_master(2) as (master, promoted, _):
-        async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
+        async with open_engine(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
             await accepted(engine)
             promoted.command("REPLICAOF", "NO", "ONE")
             assert await put(engine, timeout_ms=700) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
@@ -93,7 +94,7 @@ async def test_replicas_that_had_acknowledged_nothing_at_the_start_count(monkeyp
 async def test_a_promoted_replica_does_not_leave_because_one_reply_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicas_in_sync, "CLIENT_TIMEOUT_S", 0.02)
     with a_master(2) as (master, promoted, _):
-        async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
+        async with open_engine(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
             await accepted(engine)
             promoted.command("REPLICAOF", "NO", "ONE")
             monkeypatch.setattr(replicas_in_sync, "SLOW_S", 10.0)
@@ -105,7 +106,7 @@ async def test_a_promoted_replica_does_not_leave_because_one_reply_is_late(monke
 async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written(refreshed: bool) -> None:
     """The master was isolated meanwhile. When it is back, the third copy still follows it for a moment."""
     with a_master(2) as (master, promoted, _):
-        async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
+        async with open_engine(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
             await accepted(engine)
             promoted.command("REPLICAOF", "127.0.0.1", free_port())
             await accepted(engine)
@@ -120,7 +121,7 @@ async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written(
 async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicas_in_sync, "REJOIN_S", 0.0)
     with a_master(2) as (master, replica, _):
-        async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
+        async with open_engine(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
             await accepted(engine)
             with stopped(replica):
                 assert await put(engine) is ErrorCode.NONE
@@ -143,7 +144,7 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(
         if not known:
             replica.command("REPLICAOF", "127.0.0.1", free_port())
         settings = Settings(storage_url=master.url, min_insync_replicas=2, replicas=1, metadata_refresh_ms=60_000)
-        async with Engine.open(settings) as engine, MovingAddress(master, replica).listening() as detour:
+        async with open_engine(settings) as engine, MovingAddress(master, replica).listening() as detour:
             await accepted(engine)
             replica.command("REPLICAOF", "127.0.0.1", free_port())
             await accepted(engine)

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from redbroker import Connection, Consumer, Producer
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
@@ -231,7 +231,7 @@ async def test_a_process_with_a_shorter_interval_does_not_wait_for_the_elected_o
 
 @pytest.mark.virtual_time
 async def test_a_sender_maintains_only_after_the_last_worker_has_died(fleet: Fleet) -> None:
-    async with Engine.open(Settings(storage_url=fleet.server.url)) as worker:
+    async with open_engine(Settings(storage_url=fleet.server.url)) as worker:
         await worker.workers.register("127.0.0.1", 1)
         sender = await fleet.start()
         await sender.write("limited", LIMITED)

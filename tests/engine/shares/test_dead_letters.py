@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read
@@ -24,7 +25,7 @@ ENABLED = {"errors.deadletterqueue.group.enable": "true"}
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
     settings = SETTINGS | {"group_share_dlq_topic": "dlq.jobs", "group_share_delivery_count_limit": 2}
-    async with Engine.open(Settings(storage_url=valkey.url, **settings)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, **settings)) as engine:
         yield engine
 
 

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -240,7 +241,7 @@ async def test_a_thousand_records_that_are_due_together_arrive_once(engine: Engi
 
 
 async def test_large_records_that_are_due_together_are_appended_in_several_calls(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
         topic = await engine.topics.create("jobs", 1)
         batch = build_batch([Record(0, 1000, None, bytes(200_000))])
         for _ in range(7):
@@ -260,7 +261,7 @@ async def test_a_delay_begins_by_the_clock_of_redis(engine: Engine, topic: Topic
 
 
 async def test_a_full_redis_takes_no_new_records_but_lets_members_work(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
         topic = await engine.topics.create("jobs", 1)
         ann = Member(engine, topic)
         for number in range(3):
@@ -284,7 +285,7 @@ async def test_a_full_redis_takes_no_new_records_but_lets_members_work(valkey: S
 
 
 async def test_a_repeated_call_writes_so_that_wait_covers_the_first_one(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         topic = await engine.topics.ensure("jobs", 1)
         batch = build_batch([(0, 0, None, b"x", ())])
         add = partial(engine.delayed.add, topic, 0, "jobs", batch, 1 << 42, id=new_id(), unique="u")
@@ -298,7 +299,7 @@ async def test_a_repeated_call_writes_so_that_wait_covers_the_first_one(valkey: 
 
 
 async def test_run_now_writes_so_that_wait_covers_a_first_call_whose_record_has_moved(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
         topic = await engine.topics.create("jobs", 1)
         assert await add(engine, topic, 0, 3_600_000)
         [record] = await engine.delayed.list_waiting(topic, 0, 1)
@@ -310,7 +311,7 @@ async def test_run_now_writes_so_that_wait_covers_a_first_call_whose_record_has_
 
 
 async def test_a_unique_record_begins_while_redis_is_full(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, storage_retry_ms=0, **SETTINGS)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, storage_retry_ms=0, **SETTINGS)) as engine:
         topic = await engine.topics.create("jobs", 1)
         record_id = new_id()
         assert await add(engine, topic, 0, id=record_id, unique="a")
@@ -322,7 +323,7 @@ async def test_a_unique_record_begins_while_redis_is_full(valkey: Server) -> Non
 
 async def test_a_unique_record_is_skipped_only_when_the_replicas_have_its_cancellation() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             topic = await engine.topics.create("jobs", 1)
             cancelled_id = new_id()
             other_id = new_id()
@@ -353,7 +354,7 @@ async def test_an_id_with_another_unique_key_does_not_replace_a_record(engine: E
 
 
 async def test_records_that_begin_together_share_a_call_and_only_the_cancelled_ones_are_skipped(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
         topic = await engine.topics.create("jobs", 1)
         ids = [new_id() for _ in range(30)]
         for number, id in enumerate(ids):
@@ -449,7 +450,7 @@ async def test_many_records_are_stored_as_one_after_another(engine: Engine, topi
 
 
 async def test_a_duplicate_does_not_let_new_records_into_a_full_redis(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, storage_retry_ms=0, **SETTINGS)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, storage_retry_ms=0, **SETTINGS)) as engine:
         topic = await engine.topics.create("jobs", 1)
         assert await add(engine, topic, 0, 60_000, unique="taken")
         records = [NewRecord(new_id(), 0, 60_000, unique, a_record(1)) for unique in ("taken", "new")]

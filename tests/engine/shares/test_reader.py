@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
@@ -247,7 +248,7 @@ async def test_a_process_that_is_always_late_waits_before_it_asks(
         return least
 
     monkeypatch.setattr(random, "uniform", uniform)
-    async with Engine.open(settings) as one, Engine.open(settings) as other:
+    async with open_engine(settings) as one, open_engine(settings) as other:
         topic = await one.topics.create("jobs", 1)
         await other.topics.reload()
         ann = Member(one, topic)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.errors import ErrorCode
 from redbroker.client.clock import ManualClock
 from redbroker.engine import Engine
@@ -47,7 +48,7 @@ async def engine(request: pytest.FixtureRequest, clock: ManualClock) -> AsyncIte
     if hasattr(request, "param"):
         opening = engine_on(request.getfixturevalue(request.param))
     else:
-        opening = Engine.in_memory(Settings(), clock.now_ms)
+        opening = open_in_memory(Settings(), clock.now_ms)
     async with opening as engine:
         yield engine
 

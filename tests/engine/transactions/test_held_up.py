@@ -7,6 +7,7 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -29,7 +30,7 @@ async def engine(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(held_up, "WAIT_S", 0.2)
     monkeypatch.setattr(held_up, "ROUND_S", 0.05)
     monkeypatch.setattr(maintenance, "IDLE_S", 0.1)
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         yield engine
 
 
@@ -152,7 +153,7 @@ async def test_a_group_can_be_deleted_during_a_transaction(
 @pytest.mark.virtual_time
 async def test_without_workers_a_reader_ends_what_a_dead_process_has_left(engine: Engine, valkey: Server) -> None:
     topic = await engine.topics.create("orders", 1, {})
-    async with Engine.open(Settings(storage_url=valkey.url)) as other:
+    async with open_engine(Settings(storage_url=valkey.url)) as other:
         producer = TransactionalProducer(other)
         await producer.begin(timeout_ms=1_000)
         await producer.write(topic)

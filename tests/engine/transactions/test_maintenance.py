@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.rules.transaction import COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT
@@ -23,7 +24,7 @@ from tests.support.waiting import until
 async def opened(server: Server, port: int = 0, **settings: Any) -> AsyncIterator[Engine]:
     """An engine; with a port, it is a worker."""
     fast = {"worker_heartbeat_ms": 100, "worker_timeout_ms": 600}
-    async with Engine.open(Settings(storage_url=server.url, **(fast | settings))) as engine:
+    async with open_engine(Settings(storage_url=server.url, **(fast | settings))) as engine:
         if port:
             await engine.workers.register("127.0.0.1", port)
         yield engine

@@ -8,6 +8,7 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -132,7 +133,7 @@ async def test_markers_are_sent_together_but_not_too_many(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, at_once: int
 ) -> None:
     monkeypatch.setattr(markers, "AT_ONCE", at_once)
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         topic = await engine.topics.create("orders", 20, {})
         producer = TransactionalProducer(engine)
         await producer.begin()

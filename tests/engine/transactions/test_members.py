@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from redbroker.client.connection import Connection
+from redbroker import Connection
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.transaction import COMPLETE_ABORT, ONGOING
 from redbroker.engine.transactions.members import abort_member_transactions, transactional_id_of

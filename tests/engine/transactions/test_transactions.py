@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -311,7 +312,7 @@ async def test_all_copies_must_have_a_repeated_change_too() -> None:
 
 
 async def test_ids_that_redis_does_not_have_leave_the_cache_unless_their_transaction_is_open() -> None:
-    async with Engine.in_memory(Settings(), lambda: 1_900_000_000_000) as engine:
+    async with open_in_memory(Settings(), lambda: 1_900_000_000_000) as engine:
         topic = await engine.topics.create("orders", 1, {})
         producer = TransactionalProducer(engine)
         await producer.begin()
@@ -333,7 +334,7 @@ async def test_ids_that_redis_does_not_have_leave_the_cache_unless_their_transac
 async def test_looking_at_transactions_replaces_none_in_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transactions, "CACHED_MAX", 4)
     server_ms = 1_900_000_000_000
-    async with Engine.in_memory(Settings(), lambda: server_ms) as engine:
+    async with open_in_memory(Settings(), lambda: server_ms) as engine:
         topic = await engine.topics.create("orders", 1, {})
         producer = TransactionalProducer(engine)
         await producer.begin()
@@ -609,7 +610,7 @@ async def test_other_workers_see_that_a_transaction_is_complete(topic: Topic, en
 @pytest.mark.virtual_time
 async def test_a_transaction_begins_by_the_clock_of_redis() -> None:
     server_ms = 1_000_000_000_000
-    async with Engine.in_memory(Settings(), lambda: server_ms) as engine:
+    async with open_in_memory(Settings(), lambda: server_ms) as engine:
         assert engine.transactions.now_ms("shop") > server_ms, "before the first reply, its own clock counts"
         await engine.transactions.get("shop")
         assert engine.transactions.now_ms("shop") == pytest.approx(server_ms, abs=100)

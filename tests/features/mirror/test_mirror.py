@@ -17,6 +17,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka import TopicPartition as ConfluentPartition
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -63,7 +64,7 @@ class Kafka:
 
     async def knows_its_topics(self) -> None:
         """Wait until the worker reports the topics that a test has stored."""
-        async with Engine.open(Settings(storage_url=self.storage.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=self.storage.unix_url)) as engine:
             stored = {(topic.id, topic.partitions) for topic in engine.topics.all().values()}
 
         async def reports_them() -> bool:
@@ -89,7 +90,7 @@ def running_kafka() -> Iterator[Kafka]:
 @pytest.fixture
 async def there(running_kafka: Kafka) -> AsyncIterator[Engine]:
     """The engine of the source, without topics."""
-    async with Engine.open(Settings(storage_url=running_kafka.storage.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=running_kafka.storage.unix_url)) as engine:
         for name in list(engine.topics.all()):
             await engine.topics.delete(name)
         await engine.groups.delete([group.name for group in await engine.groups.list()])
@@ -98,7 +99,7 @@ async def there(running_kafka: Kafka) -> AsyncIterator[Engine]:
 
 @pytest.fixture
 async def here(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         yield engine
 
 
@@ -130,7 +131,7 @@ async def finish(storage: Server, kafka: Kafka) -> Mirror:
     await kafka.knows_its_topics()
     source = Source(kafka.address, {})
     try:
-        async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
+        async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
             mirror = Mirror(engine, source, ["*"])
             await mirror.finish()
             return mirror
@@ -241,7 +242,7 @@ async def test_a_finished_mirror_has_the_same_records_offsets_and_configs(
         producer.produce("orders", b"new", partition=2)
         assert producer.flush(10) == 0
         assert read_all(port, "orders").records["orders", 2][-1][0] == 10
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as here:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as here:
         configs = dict(here.topics.all()["orders"].configs)
         assert configs.pop("mirror.source").startswith(f"finished {running_kafka.address} ")
         assert configs == orders.configs
@@ -492,7 +493,7 @@ async def test_a_mirror_continues_when_a_newer_one_has_stopped(
 ) -> None:
     monkeypatch.setattr(module, "TAKE_OVER_S", 0.5)
     orders = await there.topics.create("orders", 2)
-    async with following(here, running_kafka) as old, Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with following(here, running_kafka) as old, open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         await until(lambda: has_claimed_all(old))
         async with following(engine, running_kafka) as new:
             await until(lambda: has_claimed_all(new))
@@ -691,7 +692,7 @@ async def test_a_deleted_topic_of_another_mirror_disturbs_no_other_topic(
     running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
 ) -> None:
     orders = await there.topics.create("orders", 1)
-    async with following(here, running_kafka) as old, Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with following(here, running_kafka) as old, open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         await until(lambda: has_claimed_all(old))
         async with following(engine, running_kafka) as new:
             await until(lambda: has_claimed_all(new))

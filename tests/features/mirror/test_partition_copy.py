@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
@@ -20,7 +21,7 @@ FAR = 5_000_000_000
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
         yield engine
 
 

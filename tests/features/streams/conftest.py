@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 
@@ -18,5 +19,5 @@ def app() -> RedBroker:
 @pytest.fixture
 async def engine() -> AsyncIterator[Engine]:
     """An empty engine in memory, whose clock stands still."""
-    async with Engine.in_memory(Settings(), lambda: 0) as opened:
+    async with open_in_memory(Settings(), lambda: 0) as opened:
         yield opened

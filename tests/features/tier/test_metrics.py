@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.server import serving
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy, put, read_all
@@ -19,7 +19,7 @@ async def test_the_metrics_show_copies_reads_and_failures(valkey: Server, tmp_pa
     settings = Settings.load(
         storage_url=valkey.url, port=0, tier_url=f"file://{tmp_path}", tier_object_bytes=20_000, metrics_age_ms=0
     )
-    async with Engine.open(settings) as engine, serving(engine, settings) as worker:
+    async with open_engine(settings) as engine, serving(engine, settings) as worker:
         topic = await engine.topics.create("orders", 1, configs=LOCAL_NOTHING)
         await put(engine, topic, 50)
         await copy(engine, topic)

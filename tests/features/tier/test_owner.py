@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_storage
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import Storage, StorageError
 from redbroker.features.tier.bucket import Bucket
@@ -29,7 +29,7 @@ def bucket(tmp_path: Path) -> Bucket:
 
 @pytest.fixture
 async def storage(valkey: Any) -> AsyncIterator[Storage]:
-    async with Engine.connect(Settings(storage_url=valkey.url)) as storage:
+    async with open_storage(Settings(storage_url=valkey.url)) as storage:
         yield storage
 
 
@@ -179,7 +179,7 @@ async def test_after_a_failover_the_cluster_continues_if_no_other_replaces_the_t
     valkey: Any, bucket: Bucket, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    async with Engine.connect(Settings(storage_url=valkey.url)) as storage:
+    async with open_storage(Settings(storage_url=valkey.url)) as storage:
         cluster = owner(storage, bucket, wait_s=0.2)
         for _ in range(3):
             await cluster.check()

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read, ReadResult
@@ -103,7 +104,7 @@ async def test_a_large_batch_reaches_an_app_in_pieces(engine: Engine, valkey: An
     await asyncio.sleep(0.1)
     await copy(engine, topic)
     assert (await local_range(engine, topic))[1] == 1
-    async with Engine.open(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
+    async with open_engine(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
         [result] = await app.log.read([Read(topic, 0, 0, 1_000)], max_bytes=1_000)
         assert isinstance(result, ReadResult)
         assert [record.value for record in iter_records(result.batches[0].batch)] == [value]
@@ -119,7 +120,7 @@ async def test_redis_keeps_the_connection_of_an_app_with_a_slow_link(
             topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
             await put(engine, topic, len(offsets) + 1, size=400_000)
             await copy(engine, topic)
-            async with slow_link(valkey, 20_000_000) as url, Engine.open(Settings(storage_url=url)) as app:
+            async with slow_link(valkey, 20_000_000) as url, open_engine(Settings(storage_url=url)) as app:
                 reads = [app.log.read([Read(topic, 0, offset, 1_000)], max_bytes=1_000) for offset in offsets]
                 results = [result for [result] in await asyncio.gather(*reads)]
                 assert [result.batches[0].base_offset for result in results] == list(offsets)
@@ -129,7 +130,7 @@ async def test_redis_keeps_the_connection_of_an_app_with_a_slow_link(
 async def test_an_app_gets_an_error_if_no_worker_can_read_the_bucket(engine: Engine, valkey: Any) -> None:
     topic = await copied_topic(engine, 20)
     await engine.workers.deregister()
-    async with Engine.open(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
+    async with open_engine(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
         [result] = await asyncio.wait_for(app.log.read([Read(topic, 0, 0, 1_000)], max_bytes=1_000), 5)
         assert isinstance(result, KafkaError)
         assert "start a worker with the setting tier_url" in result.message
@@ -142,7 +143,7 @@ async def test_an_app_gets_an_error_if_redis_delivers_no_messages(
     monkeypatch.setattr(relay, "ASK_AGAIN_S", 0.05)
     monkeypatch.setattr(relay, "DRAIN_S_MAX", 0.2)
     monkeypatch.setattr(relay.RelayedTier, "_handle_response", lambda self, message: None)
-    async with Engine.open(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
+    async with open_engine(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
         [result] = await asyncio.wait_for(app.log.read([Read(topic, 0, 0, 1_000)], max_bytes=1_000), 30)
         assert isinstance(result, KafkaError)
         assert "Redis has delivered no message" in result.message

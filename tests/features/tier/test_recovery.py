@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine, open_storage
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -198,7 +199,7 @@ async def test_a_streams_group_continues_at_its_offsets(valkey: Any, bucket: str
 
 async def later_snapshot(url: str, bucket: str) -> None:
     """What a worker does that runs meanwhile."""
-    async with Engine.connect(Settings(storage_url=url)) as storage:
+    async with open_storage(Settings(storage_url=url)) as storage:
         keys = MetaKeys("rb")
         store = Bucket(bucket)
         cluster_id = (await storage.call(keys.cluster, "GET", keys.cluster) or b"").decode()
@@ -263,7 +264,7 @@ async def test_a_recovery_can_be_killed_at_each_step(
                 await later_snapshot(valkey.url, bucket)
         found = await again(valkey.url, bucket)
         assert sum(each["records"] + each["kept"] for each in found["topics"]) > 0
-        async with Engine.open(Settings(storage_url=valkey.url)) as app:
+        async with open_engine(Settings(storage_url=valkey.url)) as app:
             assert app.topics.by_id(topic.id) is not None
             assert (await app.offsets.fetch("ahead"))[P0].offset == copied
             assert await local_range(app, topic) == (0, copied, copied)
@@ -320,7 +321,7 @@ async def test_topics_with_records_are_not_replaced(valkey: Any, bucket: str) ->
     async with tiered_engine(valkey.url, bucket) as engine:
         topic, copied = await filled(engine)
     valkey.flush()
-    async with Engine.open(Settings(storage_url=valkey.url)) as app:
+    async with open_engine(Settings(storage_url=valkey.url)) as app:
         await app.topics.create("t")  # an app creates its topic again
         other = await app.topics.create("plain")
         await put(app, other, 1)
@@ -352,7 +353,7 @@ async def test_a_topic_with_only_delayed_events_is_not_replaced(valkey: Any, buc
     async with tiered_engine(valkey.url, bucket) as engine:
         await filled(engine)
     valkey.flush()
-    async with Engine.open(Settings(storage_url=valkey.url)) as app:
+    async with open_engine(Settings(storage_url=valkey.url)) as app:
         other = await app.topics.create("plain")
         await delayed_events.store(app, other, [delayed_events.an_event(7, delayed_events.HOUR_MS)])
     with pytest.raises(StorageError, match=r"records of other topics \(plain\)"):
@@ -608,11 +609,11 @@ async def test_workers_from_before_the_loss_do_not_prevent_a_recovery(valkey: An
         await worker.workers.register("127.0.0.1", 9092, settings=[(CLUSTER_ID, worker.cluster_id)])
         await asyncio.sleep(4 * Topics.gap_s)  # otherwise the worker may notice the loss first
         valkey.flush()
-        async with Engine.open(Settings(storage_url=valkey.url)) as command:
+        async with open_engine(Settings(storage_url=valkey.url)) as command:
             assert command.cluster_id != worker.cluster_id
         await worker.workers.refresh()  # it joins again
         assert worker.workers.live()[0].settings
-        async with Engine.connect(Settings(storage_url=valkey.url)) as storage:
+        async with open_storage(Settings(storage_url=valkey.url)) as storage:
             recovery = Recovery(storage, worker.settings, worker.durability, Bucket(bucket), worker.cluster_id)
             await recovery.prepare()
             await worker.workers.register("127.0.0.1", 9092, settings=[(CLUSTER_ID, "another")])

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -122,7 +123,7 @@ async def test_an_app_lets_a_worker_restore_evicted_names(engine: Engine, valkey
     topic = await copied_topic(engine, 50)
     assert len(await read_all(engine, topic)) == 100  # so the worker has the records in memory
     await lose(engine, topic, "objects")
-    async with Engine.open(Settings(storage_url=valkey.url)) as app:
+    async with open_engine(Settings(storage_url=valkey.url)) as app:
         assert isinstance((await app.log.find_time([(topic, 0, 1_050)]))[0], KafkaError)
         await until(lambda: objects(engine, topic))
         assert (await app.log.find_time([(topic, 0, 1_050)]))[0] == (50, 1_050, 1)
@@ -182,7 +183,7 @@ async def test_without_the_bucket_the_partition_stays_missing(engine: Engine, tm
 async def test_an_app_lets_a_worker_restore_a_partition(engine: Engine, valkey: Any) -> None:
     topic = await copied_topic(engine, 50)
     await lose(engine, topic)
-    async with Engine.open(Settings(storage_url=valkey.url)) as app:
+    async with open_engine(Settings(storage_url=valkey.url)) as app:
         with raises_code(ErrorCode.KAFKA_STORAGE_ERROR, match="restores it now"):
             await local_range(app, topic)
         state = engine.log.partitions.get(topic, 0).keys.state

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -41,7 +42,7 @@ async def test_each_record_is_read_once_and_found_by_time_in_the_bucket_or_in_re
 
 async def test_an_app_without_access_to_the_bucket_reads_the_same(engine: Engine, valkey: Any) -> None:
     topic = await copied_topic(engine, 100)
-    async with Engine.open(Settings(storage_url=valkey.url)) as app:
+    async with open_engine(Settings(storage_url=valkey.url)) as app:
         assert await read_all(app, topic) == list(range(200))
         assert await app.log.find_time([(topic, 0, 1_051)]) == [(51, 1_051, 1)]
         assert await app.log.find_max_time([(topic, 0)]) == [(199, 1_199, 1)]
@@ -126,7 +127,7 @@ async def test_records_without_timestamps_are_no_newest_ones(engine: Engine) -> 
 
 async def test_many_readers_in_an_app_share_what_a_worker_returns(engine: Engine, valkey: Any) -> None:
     topic = await copied_topic(engine, 100)
-    async with Engine.open(Settings(storage_url=valkey.url)) as app:
+    async with open_engine(Settings(storage_url=valkey.url)) as app:
         reads = [app.log.read([Read(topic, 0, 20, 5_000)], max_bytes=5_000) for _ in range(40)]
         results = [result for [result] in await asyncio.gather(*reads)]
         assert {result.batches[0].base_offset for result in results} == {20}
@@ -143,7 +144,7 @@ async def test_a_worker_starts_although_the_bucket_of_its_cluster_has_an_error(
         await put(other, topic, 1)
         assert await read_all(other, topic) == [0, 1]
     assert "Records in the bucket cannot be read or copied until this is fixed" in caplog.text
-    async with Engine.open(
+    async with open_engine(
         Settings(storage_url=valkey.url, key_prefix="other", tier_url=f"file://{tmp_path}/bucket")
     ) as new:
         with pytest.raises(KafkaError):
@@ -169,7 +170,7 @@ async def test_answers_for_apps_are_not_sent_to_replicas(engine: Engine, valkey:
             return int(parse_info(valkey.command("INFO", "replication"))["master_repl_offset"])
 
         before = sent()
-        async with Engine.open(Settings(storage_url=valkey.url, replicas=0)) as app:
+        async with open_engine(Settings(storage_url=valkey.url, replicas=0)) as app:
             assert await read_all(app, topic) == list(range(400))
         assert sent() - before < 100_000
 
@@ -205,17 +206,17 @@ async def test_new_processes_do_not_begin_in_an_emptied_redis(valkey: Any, tmp_p
         with pytest.raises(KafkaError, match="Redis has lost its data"):
             await engine.topics.reload(check=True)
         with pytest.raises(KafkaError, match="fix: redbroker tier recover"):
-            async with Engine.open(Settings(storage_url=valkey.url)):
+            async with open_engine(Settings(storage_url=valkey.url)):
                 pass
         assert valkey.command("EXISTS", "rb:{meta}:cluster") == 0
     await asyncio.sleep(1)
-    async with Engine.open(Settings(storage_url=valkey.url)) as new:
+    async with open_engine(Settings(storage_url=valkey.url)) as new:
         assert new.topics.all() == {}
 
 
 async def test_a_worker_joins_again_if_another_one_got_its_node_id(engine: Engine, valkey: Any) -> None:
     """Node ids are given again after Redis was emptied."""
-    async with Engine.open(Settings(storage_url=valkey.url)) as other:
+    async with open_engine(Settings(storage_url=valkey.url)) as other:
         assert await other.workers.register("127.0.0.1", 9093) == 1
         valkey.flush()
         assert await other.workers.register("127.0.0.1", 9093) == 0

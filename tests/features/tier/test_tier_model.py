@@ -22,6 +22,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.health.pressure import Pressure
@@ -557,7 +558,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
                 await stack.enter_async_context(tiered_engine(server.url, folder, port=port, **never))
                 for port in (9092, 9093)
             ]
-            app = await stack.enter_async_context(Engine.open(Settings(storage_url=server.url, **never)))
+            app = await stack.enter_async_context(open_engine(Settings(storage_url=server.url, **never)))
             return Place(server, loop, workers, app, folder)
 
         try:

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.connections.connection import ClientConnection
 from redbroker.broker.server import SCRATCH_BYTES, Server
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.simulation.processes import Process
 from tests.simulation.world import URL
@@ -28,7 +28,7 @@ class Worker:
     async def run(self, **options: Any) -> None:
         """Serve until the end of the run, with these further settings."""
         settings = Settings(storage_url=URL, replicas=0, **options)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             self._server = Server(engine, settings)
             await engine.security.load()
             await engine.workers.register(WORKER, 9092)

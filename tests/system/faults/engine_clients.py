@@ -5,10 +5,10 @@ import time
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended, Read, ReadResult
 from redbroker.settings.config import Settings
 from redbroker.wire.records import build_batch, iter_records, read_header
+from tests.support.any_release import open_engine
 from tests.system.faults.history import payload, value_of
 from tests.system.faults.place import DELIVERY_S, RETRY_S, Place
 
@@ -46,7 +46,7 @@ async def engine_writes(place: Place) -> None:
             await asyncio.sleep(place.partitions / place.rate)
 
     place.writes(acks=-1, idempotent=True)
-    async with Engine.open(Settings(storage_url=place.storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=place.storage, replicas=1)) as engine:
         topic = await engine.topics.ensure(place.topic)
         await asyncio.gather(*(one(partition) for partition in range(place.partitions)))
 
@@ -84,6 +84,6 @@ async def engine_reads(place: Place) -> None:
             await asyncio.sleep(RETRY_S)
 
     place.reads()
-    async with Engine.open(Settings(storage_url=place.storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=place.storage, replicas=1)) as engine:
         topic = await engine.topics.ensure(place.topic)
         await asyncio.gather(*(one(partition) for partition in range(place.partitions)))

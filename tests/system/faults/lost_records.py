@@ -6,9 +6,9 @@ The logs are read from the server's own keys. So the checker does not depend on 
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
+from tests.support.any_release import open_engine
 from tests.system.faults.drawn_service import VALUE
 from tests.system.faults.history import History
 
@@ -64,7 +64,7 @@ def list_values(entries: list[Entry]) -> list[tuple[int, str]]:
 
 async def describe_stored_reports(url: str, history: History) -> None:
     """Write the losses that `redbroker doctor` shows to the history."""
-    async with Engine.open(Settings(storage_url=url)) as engine:
+    async with open_engine(Settings(storage_url=url)) as engine:
         losses = await engine.log.losses.read()
     for loss in losses:
         history.add("stored-report", "ok", log=f"{loss.topic}:{loss.partition}", offset=loss.offset, count=loss.records)

@@ -38,6 +38,7 @@ from redbroker.engine.shares.shares import (
 from redbroker.features.jobs.remote.reader import WorkerReader
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
+from tests.support.any_release import open_engine
 from tests.support.apps import instance_of
 from tests.system.faults.history import History, payload, value_of
 from tests.system.faults.place import ATTEMPTS, DELIVERY_S, JOBS, LETTERS, LOCK_S, QUIET, RETRY_S, TICKS, Place
@@ -110,7 +111,7 @@ def engine_of(place: Place) -> AbstractAsyncContextManager[Any]:
     """The engine that the SDK has for the URL of a client."""
     settings = Settings(storage_url=place.url, replicas=1)
     if place.direct:
-        return Engine.open(settings)
+        return open_engine(settings)
     return RemoteEngine.of_url(settings, place.name)
 
 
@@ -160,7 +161,7 @@ async def one_delayed(place: Place, engine: Any, topic: Topic, partition: int) -
 async def engine_members(place: Place) -> None:
     """A member that uses the engine. At the end of the run, it continues until all jobs are finished."""
     place.history.add("open", "ok", role="member", group=JOBS, direct=True)
-    async with Engine.open(Settings(storage_url=place.storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=place.storage, replicas=1)) as engine:
         topic = await engine.topics.ensure(place.topic)
         partitions = [(topic, number) for number in range(place.partitions)]
         member = EngineMember(place, engine, topic)
@@ -410,7 +411,7 @@ async def sdk_members(place: Place) -> None:
         return
     try:
         await place.stopped()
-        in_redis = Engine.open(Settings(storage_url=place.storage, replicas=1))
+        in_redis = open_engine(Settings(storage_url=place.storage, replicas=1))
         async with nullcontext(app.connection.engine) if place.direct else in_redis as engine:
             backlog = Backlog(engine, await engine.topics.ensure(JOBS))
             while not place.replaced and instance_of(app).failure is None:

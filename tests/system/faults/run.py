@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds, Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
+from tests.support.any_release import open_engine
 from tests.system.faults.cache import CACHE_OPTIONS, REWRITE_EARLY, a_cache
 from tests.system.faults.checker import Policy, Verdict, check
 from tests.system.faults.history import History, read_history, value_of
@@ -362,7 +362,7 @@ def work_begins(history: Path, clients: Sequence[str]) -> None:
 
 async def create(storage: str, topics: dict[str, int], configs: Mapping[str, str], *, spare: bool = False) -> None:
     """The topics of the run."""
-    async with Engine.open(Settings(storage_url=storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=storage, replicas=1)) as engine:
         if spare:
             await engine.topics.configs.change_broker({"min.insync.replicas": "2"})
         for name, partitions in topics.items():
@@ -390,7 +390,7 @@ def finish(world: World, history: Path, topics: dict[str, int], clients: Sequenc
 
 async def read_all(storage: str, history: History, topics: dict[str, int]) -> None:
     """Read all partitions from log start to log end with the engine."""
-    async with Engine.open(Settings(storage_url=storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=storage, replicas=1)) as engine:
         for name, partitions in topics.items():
             topic = await engine.topics.ensure(name)
             for partition in range(partitions):
@@ -400,13 +400,13 @@ async def read_all(storage: str, history: History, topics: dict[str, int]) -> No
 async def compare_streams(storage: str, history: History) -> None:
     """Let streams process what is left, and compare their outputs with their inputs."""
     await finish_streams(storage)
-    async with Engine.open(Settings(storage_url=storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=storage, replicas=1)) as engine:
         await find_anomalies(engine, history)
 
 
 async def describe_jobs(storage: str, history: History) -> None:
     """Write down what is left of the queue, and its dead letters."""
-    async with Engine.open(Settings(storage_url=storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=storage, replicas=1)) as engine:
         await describe_queue(engine, history)
 
 
@@ -482,7 +482,7 @@ def committed(world: World, history: History, group: str, topic: str, partitions
 
 async def epoch_ends(storage: str, name: str, wants: list[tuple[int, int | None]]) -> list[int]:
     """The end offset of each leader epoch of a partition; -1 if it is unknown."""
-    async with Engine.open(Settings(storage_url=storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=storage, replicas=1)) as engine:
         topic = await engine.topics.ensure(name)
         asked = [(topic, partition, epoch) for partition, epoch in wants if epoch is not None and epoch >= 0]
         found = iter(await engine.log.epoch_end(asked))

@@ -27,6 +27,7 @@ from redbroker.engine.scripts import Script, all_scripts
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
 from redbroker.wire.records import build_batch
+from tests.support.any_release import open_engine
 from tests.support.clusters import a_cluster
 from tests.support.servers import Server, started, wait_until
 from tests.support.storages import make_script
@@ -89,14 +90,14 @@ class Writer:
 def an_engine(server: Server, replicas: int, min_insync: int | None = None) -> Any:
     """An engine with a short timeout for servers that are down."""
     url = f"redis://{server.address}"
-    return Engine.open(
+    return open_engine(
         Settings(storage_url=url, replicas=replicas, min_insync_replicas=min_insync, storage_retry_ms=100)
     )
 
 
 async def judged(url: str, path: Path) -> Verdict:
     """Read the remaining log and check the history."""
-    async with Engine.open(Settings(storage_url=url, replicas=0)) as engine:
+    async with open_engine(Settings(storage_url=url, replicas=0)) as engine:
         history = History(path, "final")
         await read_one(engine.log, await engine.topics.ensure(TOPIC), 0, history)
         history.close()
@@ -179,7 +180,7 @@ async def left_in_a_minority(path: Path, *, acks: int) -> Verdict:
 
         with a_cluster(3, 1, *ALWAYS, prepare=known) as cluster:
             settings = Settings(storage_url=cluster.url, replicas=1, storage_retry_ms=100)
-            async with Engine.open(settings) as engine:
+            async with open_engine(settings) as engine:
                 topic = await engine.topics.create(TOPIC, 1)
                 writer = Writer(path, "w", engine.new_producer_id())
                 await writer.burst(engine, topic, SETTLED, -1)

@@ -8,10 +8,10 @@ import random
 from collections import defaultdict
 from typing import Any
 
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds, Read, ReadResult
 from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
+from tests.support.any_release import open_engine
 from tests.system.faults.history import value_of
 from tests.system.faults.place import QUIET, RETRY_S, Place
 
@@ -65,7 +65,7 @@ def confluent_rereads(place: Place) -> None:
 async def engine_rereads(place: Place) -> None:
     """The engine without access to the bucket, from one partition after the other."""
     place.reads()
-    async with Engine.open(Settings(storage_url=place.storage, replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=place.storage, replicas=1)) as engine:
         topic = await engine.topics.ensure(place.topic)
         while not place.stop.is_set():
             partition = random.randrange(place.partitions)

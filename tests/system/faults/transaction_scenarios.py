@@ -22,6 +22,7 @@ from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
 from redbroker.wire.records import build_batch
+from tests.support.any_release import open_engine
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server, started
 from tests.system.faults.checker import Verdict, check
@@ -112,7 +113,7 @@ async def judged(engine: Engine, topic: Topic, path: Path) -> Verdict:
 async def late_marker(path: Path) -> Verdict:
     """The marker of a committed transaction arrives again while the next one is open, which is aborted then."""
     with started([server := Server()]):
-        async with Engine.open(Settings(storage_url=server.url, replicas=0)) as engine:
+        async with open_engine(Settings(storage_url=server.url, replicas=0)) as engine:
             topic = await engine.topics.create(PAYMENTS, 1)
             writer = Writer(engine, topic, path)
             await writer.begin()
@@ -157,7 +158,7 @@ async def killed_between_markers(path: Path, *, completes: bool) -> Verdict:
     """
     with started([server := Server()]):
         settings = Settings(storage_url=server.url, replicas=0)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             topic = await engine.topics.create(PAYMENTS, PARTITIONS)
             writer = Writer(engine, topic, path)
             await writer.begin()
@@ -165,7 +166,7 @@ async def killed_between_markers(path: Path, *, completes: bool) -> Verdict:
             await writer.write(0, 1)
             await writer.end()
             await asyncio.sleep(0.3)  # a completed transaction is stored a moment later
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             writer.engine, writer.topic = engine, await engine.topics.ensure(PAYMENTS)
             for _ in range(COMMITTED_MAX + 1):
                 await writer.write(0)
@@ -203,7 +204,7 @@ async def coordinator_lost(folder: Path, *sabotages: Sabotage) -> list[Verdict]:
         writers = []
         async with contextlib.AsyncExitStack() as stack:
             for sabotage in sabotages:
-                engine = await stack.enter_async_context(Engine.open(settings))
+                engine = await stack.enter_async_context(open_engine(settings))
                 topic = await engine.topics.create(next(elsewhere), PARTITIONS)
                 first_marker_only(engine, completes=False)
                 sabotage(engine)
@@ -218,7 +219,7 @@ async def coordinator_lost(folder: Path, *sabotages: Sabotage) -> list[Verdict]:
         replica.command("CLUSTER", "FAILOVER", "TAKEOVER")
         cluster.heal()
         verdicts = []
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             for writer in writers:
                 writer.engine, writer.topic = engine, await engine.topics.ensure(writer.topic.name)
                 await writer.begin()

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine import Engine
 from redbroker.features.quorum.redis import in_sync_pipeline
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.support.quorum import Quorum
 from tests.support.servers import wait_until
 from tests.system.faults.checker import Verdict
@@ -43,7 +43,7 @@ def replicas_swapped(quorum: Quorum, path: Path) -> Verdict:
         wait_until(lambda: "state=online" in master.info("slave0"), what="x is connected again")
 
     async def write() -> None:
-        async with Engine.open(Settings(storage_url=quorum.url)) as engine:
+        async with open_engine(Settings(storage_url=quorum.url)) as engine:
             topic = await engine.topics.create(TOPIC, 1)
             writer = Writer(path, "w", engine.new_producer_id())
             await writer.burst(engine, topic, SETTLED, -1)

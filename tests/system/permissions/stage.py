@@ -11,12 +11,12 @@ from typing import Any
 import httpx
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.background import TaskSet
 from redbroker.broker.server import Server
 from redbroker.client.remote.channel import Channel
 from redbroker.console.access import build_user_headers
 from redbroker.console.hosting.serving import open_application
-from redbroker.engine import Engine
 from redbroker.security.acls import AclBinding
 from redbroker.settings.config import Settings
 from tests.support.queue_calls import Team
@@ -56,7 +56,7 @@ class Stage:
         """Restore the scene, and run the worker."""
         for key, (dump, remaining_ms) in self._scene.dumps.items():
             self._redis.command("RESTORE", key, remaining_ms, dump)
-        async with Engine.open(self._settings) as self._engine:
+        async with open_engine(self._settings) as self._engine:
             await self._engine.security.change(acls={acl.pack(): "" for acl in acls})
             await self._engine.workers.register("127.0.0.1", 1)
             self._server = Server(self._engine, self._settings)

@@ -21,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.settings.config import Settings
@@ -168,7 +169,7 @@ class Stage:
 
     def _read_ending(self) -> Ending:
         async def read_topics() -> list[list[Stored]]:
-            async with Engine.open(Settings(storage_url=self._redis.url)) as engine:
+            async with open_engine(Settings(storage_url=self._redis.url)) as engine:
                 return [await read_log(engine, name, {}) for name in ("checkout", "refunds")]
 
         records, refunds = asyncio.run(read_topics())
@@ -190,7 +191,7 @@ class Stage:
     async def _watch(self) -> None:
         """Note when each record of the saga's topic can first be read."""
         positions: dict[int, int] = {}
-        async with Engine.open(Settings(storage_url=self._redis.url)) as engine:
+        async with open_engine(Settings(storage_url=self._redis.url)) as engine:
             while not self._has_ended.is_set():
                 for partition, offset, *_ in await read_log(engine, "checkout", positions):
                     self._seen_at[partition, offset] = time.monotonic()

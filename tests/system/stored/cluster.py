@@ -34,10 +34,10 @@ from confluent_kafka import (
 )
 
 from examples.processes import Process
-from redbroker.engine import Engine
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.keys import MetaKeys
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.system.stored import streams_group
 
 KEPT_MS = 30 * 365 * 86_400_000
@@ -171,7 +171,7 @@ def fill(worker: Process, storage: str) -> None:
 
 async def fill_workers(storage: str) -> None:
     """A worker that was stopped, and missing ones. Each later worker on a new port replaces one of them."""
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         await engine.workers.register("127.0.0.1", 1)
         await engine.workers.deregister()
         missing = MetaKeys(engine.settings.key_prefix).missing
@@ -520,7 +520,7 @@ def read_audit(storage: str) -> dict[str, Any]:
     """The lines of each part of the audit log that has some. Workers add lines, so read them before one starts."""
 
     async def read_parts() -> dict[str, Any]:
-        async with Engine.open(Settings(storage_url=storage)) as engine:
+        async with open_engine(Settings(storage_url=storage)) as engine:
             parts = {str(part): (await engine.stored_audit.read(part))[0] for part in Part}
             return {name: [list(line) for line in lines] for name, lines in parts.items() if lines}
 

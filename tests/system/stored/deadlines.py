@@ -15,6 +15,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports.catalog import TOPIC_DELAYED_EVENTS
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.system.stored.apps import run, until
 from tests.system.stored.repairs import create_uncompared_topics
 
@@ -90,7 +91,7 @@ async def begin(storage: str, folder: Path) -> None:
         service.outbox.add(db, reminders, "in 2055", key="k", at=IN_2055)
         service.outbox.add(db, reminders, "overdue", key="k", delay="1s", headers={"h": b"\0\xff"})
         service.outbox.add(db, reminders, "paid", key="k")
-    async with Engine.open(Settings(storage_url=storage)) as engine:  # so the server outlives the sender
+    async with open_engine(Settings(storage_url=storage)) as engine:  # so the server outlives the sender
         await create_uncompared_topics(storage, *TOPICS)
         await run("tests.system.stored.deadlines", storage)
         assert (await load_waiting(engine, "deadlines"))["count"] >= 4, "the events were not sent, or have come already"
@@ -111,7 +112,7 @@ async def finish(storage: str, folder: Path) -> dict[str, Any]:
 
     async with Producer(storage, transactional_id="deadlines") as producer, producer.transaction() as transaction:
         transaction.send("deadlines", "after 2055", **build_options(IN_2055 + SOON))
-    async with service.app, Engine.open(Settings(storage_url=storage)) as engine:
+    async with service.app, open_engine(Settings(storage_url=storage)) as engine:
         await until(is_done)
         await asyncio.sleep(0.3)  # what comes too early or too often is wrong
         return {

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 from examples.processes import Process
-from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.support.quorum import a_quorum
 from tests.system.stored import (
     apps,
@@ -115,7 +115,7 @@ def make(archive: Path) -> None:
 
 async def begin_apps(storage: str, folder: Path) -> None:
     """Those of `apps` are last: the locks and delays of their jobs must not end before the worker stops."""
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         await losses.fill(engine)
         await outbox_marks.fill(engine)
         await routes.begin(storage)
@@ -163,7 +163,7 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
     async def finish_apps() -> dict[str, Any]:
         if not has_service:
             return await apps.finish(storage, has_all=has_all)
-        async with Engine.open(Settings(storage_url=storage)) as engine:
+        async with open_engine(Settings(storage_url=storage)) as engine:
             others, of_depot, of_mailing = await asyncio.gather(
                 apps.finish(storage, has_all=has_all),
                 depot.finish(storage, engine),

@@ -11,6 +11,7 @@ from redbroker import Context, Producer, RedBroker, Retry
 from redbroker.engine import Engine
 from redbroker.engine.rules.done_journal import parse_pointer
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.system.stored.apps import run, until
 from tests.system.stored.repairs import create_uncompared_topics, has_topic
 
@@ -67,7 +68,7 @@ async def serve_and_die(storage: str) -> None:
 
     await send(storage, FIRST_KEYS)
     app = build_service(storage, failing_keys, defaultdict(list))
-    async with Engine.open(Settings(storage_url=storage)) as engine, app:
+    async with open_engine(Settings(storage_url=storage)) as engine, app:
         await until_noted(FIRST_KEYS)
         failing_keys.remove("healed")
         await send(storage, LATER_KEYS)
@@ -84,7 +85,7 @@ async def begin(storage: str) -> None:
 
     await create_uncompared_topics(storage, TOPIC)
     await run("tests.system.stored.journal", storage)
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         assert await load_journal_state(engine) == (len(KEYS), sum(map(KEYS.count, RESULTS)))
         await until(is_empty)
 

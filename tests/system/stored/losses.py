@@ -5,6 +5,7 @@ from typing import Any
 from redbroker.engine import Engine
 from redbroker.engine.health.losses import Loss, Losses
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.system.stored.cluster import YEAR_2020_MS
 
 
@@ -24,6 +25,6 @@ async def fill(engine: Engine) -> None:
 
 async def read(storage: str) -> list[list[Any]]:
     """Return topic, partition, offset, number of records and time of each loss that is reported."""
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         losses = await open_losses(engine).read()
     return [[loss.topic, loss.partition, loss.offset, loss.records, loss.time_ms] for loss in losses]

@@ -3,6 +3,7 @@
 from redbroker.engine import Engine
 from redbroker.features.outbox.embedded_origins import load_embedded_storage_ids
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 
 TOPICS = ["signups"]
 """`mailing` sends there after `fill`. Without what `fill` stores, its events would count as ones without an origin."""
@@ -15,5 +16,5 @@ async def fill(engine: Engine) -> None:
 
 async def read(storage: str) -> list[str]:
     """Return the storage ids whose rows a relay would send. That of `storage` is one, and is stored if it is new."""
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         return sorted(await load_embedded_storage_ids(engine, TOPICS))

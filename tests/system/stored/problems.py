@@ -14,6 +14,7 @@ from redbroker.admin.reports.service_facts import load_service_facts
 from redbroker.admin.reports.services import load_service_map
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.system.stored.apps import run, settled, until
 from tests.system.stored.cluster import WAIT_S, YEAR_2020_MS
 from tests.system.stored.repairs import create_topics, has_topic, run_command
@@ -167,7 +168,7 @@ async def begin_services(storage: str) -> None:
         porter = await engine.groups.get("porter")
         return bool(porter and not porter.members) and "deleted_unread:archive:faxes" in await load_problems(engine)
 
-    async with Admin(storage) as admin, Engine.open(Settings(storage_url=storage)) as engine:
+    async with Admin(storage) as admin, open_engine(Settings(storage_url=storage)) as engine:
         await admin.alter_configs("faxes", {"retention.ms": "1"})
         await until(is_stored)
 
@@ -187,7 +188,7 @@ async def finish(storage: str) -> dict[str, list[Any]]:
     await fail(storage, *DESKS[1:])
 
     deadline_s = time.monotonic() + SHOWN_AFTER_S
-    async with build_reader(storage, "archive", ARCHIVED, []), Engine.open(Settings(storage_url=storage)) as engine:
+    async with build_reader(storage, "archive", ARCHIVED, []), open_engine(Settings(storage_url=storage)) as engine:
         while True:
             is_last = time.monotonic() > deadline_s
             problems = await load_problems(engine)

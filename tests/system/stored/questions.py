@@ -9,6 +9,7 @@ from typing import Any
 from redbroker import RedBroker, Retry
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from tests.support.any_release import open_engine
 from tests.system.stored.apps import KEPT, run, settled, until
 from tests.system.stored.repairs import create_topics, has_topic
 
@@ -45,7 +46,7 @@ async def ask_and_die(storage: str) -> None:
     async def is_stored() -> bool:
         return await count_records(engine, QUEUE) == 1 + len(TIMEOUTS)
 
-    async with app, Engine.open(Settings(storage_url=storage)) as engine, asyncio.TaskGroup() as tasks:
+    async with app, open_engine(Settings(storage_url=storage)) as engine, asyncio.TaskGroup() as tasks:
         await queue.send("fails as a job")
         for value, timeout in TIMEOUTS.items():
             tasks.create_task(queue.request(value, timeout=timeout))
@@ -57,7 +58,7 @@ async def begin(storage: str) -> None:
     """Leave requests that no worker gets."""
     await create_topics(storage, DEAD_LETTERS)
     await run("tests.system.stored.questions", storage)
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         assert await count_records(engine, QUEUE) == 1 + len(TIMEOUTS)
 
 
@@ -82,7 +83,7 @@ async def finish(storage: str) -> dict[str, Any]:
         await until(is_done)
         await asyncio.sleep(0.3)  # what it runs too often is wrong
         await settled(app)
-    async with Engine.open(Settings(storage_url=storage)) as engine:
+    async with open_engine(Settings(storage_url=storage)) as engine:
         return {"ran": sorted(ran), "dead letters": await count_records(engine, DEAD_LETTERS)}
 
 

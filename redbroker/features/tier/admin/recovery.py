@@ -6,9 +6,9 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, TypedDict, cast
 
+from redbroker.app.wiring.engine import open_storage
 from redbroker.base.errors import UsageError
 from redbroker.base.units import format_count
-from redbroker.engine import Engine
 from redbroker.engine.audit.changes import record_without_engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.durability import Durability
@@ -64,7 +64,7 @@ async def recover(
     Otherwise the restored cluster becomes the owner. If the old one may still run, `may_take_over` is first called with
     a warning. If it returns False, and this is no dry run, nothing is restored and the result is None.
     """
-    async with Engine.connect(settings) as storage:
+    async with open_storage(settings) as storage:
         bucket = Bucket(await _find_bucket_url(settings, storage))
         cluster_id = settings.cluster_id or await choose_cluster(bucket, storage, MetaKeys(settings.key_prefix))
         durability = Durability(settings, storage.replicas, storage.source)
@@ -84,7 +84,7 @@ async def recover(
 
 async def claim(settings: Settings) -> None:
     """Make this cluster the owner of its records in the bucket, and write that to the audit log."""
-    async with Engine.connect(settings) as storage:
+    async with open_storage(settings) as storage:
         keys = MetaKeys(settings.key_prefix)
         await check_level(storage, keys)
         stored_id = await storage.call(keys.cluster, "GET", keys.cluster) or b""

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from redbroker.admin import sizing
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.support.clusters import Cluster, is_moving
 from tests.support.doctor_slots import (
@@ -46,7 +46,7 @@ def wait_for_logs(cluster: Cluster, counts: list[int]) -> None:
 @on_both_servers
 async def test_the_moves_even_out_a_cluster_and_then_fill_a_new_master(binary: str) -> None:
     with a_small_cluster(3, binary=binary) as cluster:
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             topics = [await create_on(engine, cluster.nodes[0], BATCHES)]
             assert not await find(cluster.url, FULLER)  # uneven, but tiny
             topics += [await create_on(engine, cluster.nodes[index], BATCHES) for index in [0] * 7 + [1, 1, 2, 2]]
@@ -68,7 +68,7 @@ async def test_the_moves_even_out_a_cluster_and_then_fill_a_new_master(binary: s
 async def test_no_advice_for_a_larger_master_or_during_an_atomic_move() -> None:
     with a_small_cluster(2) as cluster:
         large, small = cluster.nodes
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             for master in (large, large, large, large, small):
                 await create_on(engine, master, BATCHES)
         large.command("CONFIG", "SET", "maxmemory", "256mb")
@@ -87,7 +87,7 @@ async def test_no_advice_for_a_larger_master_or_during_an_atomic_move() -> None:
 @on_both_servers
 async def test_a_new_master_gets_nothing_before_it_has_a_replica(binary: str) -> None:
     with a_small_cluster(1, replicas=1, binary=binary) as cluster:
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             for _ in range(4):
                 await create_on(engine, cluster.nodes[0], BATCHES)
         master = add_empty_master(cluster)
@@ -107,7 +107,7 @@ async def test_a_new_master_gets_nothing_before_it_has_a_replica(binary: str) ->
 async def test_failovers_stay_paused_until_a_second_paste_has_moved_the_slots(ending: str) -> None:
     with a_small_cluster(2, replicas=1) as cluster:
         source, target, _, replica = cluster.nodes
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             for _ in range(4):
                 await create_on(engine, source, BATCHES)
         [finding] = await find(cluster.url, FULLER)
@@ -137,7 +137,7 @@ async def test_failovers_stay_paused_until_a_second_paste_has_moved_the_slots(en
 async def test_an_earlier_pause_outlasts_a_move_and_has_its_own_commands(binary: str) -> None:
     with a_small_cluster(2, replicas=1, binary=binary) as cluster:
         source, _, _, replica = cluster.nodes
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             for _ in range(4):
                 await create_on(engine, source, BATCHES)
         replica.command("CONFIG", "SET", "cluster-replica-no-failover", "yes")
@@ -153,7 +153,7 @@ async def test_a_managed_service_gets_no_commands_and_no_slot_that_is_too_large(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with a_small_cluster(2, "--rename-command", "CONFIG", "") as cluster:
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             for _ in range(4):
                 await create_on(engine, cluster.nodes[0], BATCHES)
         [finding] = await find(cluster.url, FULLER)
@@ -168,7 +168,7 @@ async def test_a_managed_service_gets_no_commands_and_no_slot_that_is_too_large(
 @pytest.mark.parametrize("redis_cluster", [False, True])
 def test_voters_get_no_moves_and_keep_their_setting(redis_cluster: bool) -> None:
     async def fill_and_ask_doctor(full: Server) -> None:
-        async with Engine.open(quorum.settings) as engine:
+        async with open_engine(quorum.settings) as engine:
             for _ in range(4):
                 await create_on(engine, full, BATCHES)
         findings = await find(quorum.url, FULLER)

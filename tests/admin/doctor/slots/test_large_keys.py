@@ -14,7 +14,7 @@ from redbroker import RedBroker
 from redbroker.admin import sizing
 from redbroker.admin.doctor.slots.contents import Log
 from redbroker.admin.doctor.slots.large_keys import forecast_bytes
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.health.status import PartitionStatus
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.slots import key_slot
@@ -62,7 +62,7 @@ async def follow(fix: str, url: str) -> None:
 async def test_a_large_partition_moves_after_all_servers_are_upgraded(old_cluster: Cluster) -> None:
     url = old_cluster.url
     old_cluster.nodes[0].command("CONFIG", "SET", "appendfsync", "always")  # it will be killed
-    async with Engine.open(Settings(storage_url=url)) as engine:
+    async with open_engine(Settings(storage_url=url)) as engine:
         await create_on(engine, old_cluster.nodes[0], 5)
         topic = await create_on(engine, old_cluster.nodes[0], 30)
     for node in old_cluster.nodes:
@@ -78,13 +78,13 @@ async def test_a_large_partition_moves_after_all_servers_are_upgraded(old_cluste
     [finding] = await find(url, LARGE)
     assert (finding.level, finding.fix) == ("advice", "move slots only with CLUSTER MIGRATESLOTS")
     old_cluster.migrate_atomically(slot_of(topic.name), old_cluster.nodes[1])
-    async with Engine.open(Settings(storage_url=url)) as engine:
+    async with open_engine(Settings(storage_url=url)) as engine:
         await assert_whole_and_writable(old_cluster, engine, topic, 30)
 
 
 async def test_a_growing_topic_stays_movable_with_more_partitions(old_cluster: Cluster) -> None:
     url = old_cluster.url
-    async with Engine.open(Settings(storage_url=url)) as engine:
+    async with open_engine(Settings(storage_url=url)) as engine:
         for name, configs in {"clicks": {}, "limited": {"retention.bytes": "700000"}}.items():
             topic = await engine.topics.create(name, 1, configs=configs)
             await fill(engine, topic, 1, age_s=86_400)

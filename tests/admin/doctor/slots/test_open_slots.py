@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from redbroker.admin import sizing
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.topic import Topic
@@ -70,7 +71,7 @@ def short_watch(monkeypatch: pytest.MonkeyPatch) -> None:
 async def scene(binary: str) -> AsyncIterator[Scene]:
     with a_small_cluster(2, binary=binary) as cluster:
         source, target = cluster.nodes
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             topic = await create_on(engine, source, BATCHES)
             slot = slot_of(topic.name)
             next(cluster.migrate_key_by_key(slot, target))
@@ -170,12 +171,12 @@ async def test_a_move_that_makes_progress_is_no_risk(scene: Scene, monkeypatch: 
 
 async def test_the_metadata_are_half_way_to_a_master_without_slots(binary: str) -> None:
     with a_small_cluster(1, binary=binary) as cluster:
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             topic = await create_on(engine, cluster.nodes[0], 1)
         steps = cluster.migrate_key_by_key(key_slot(b"meta"), add_empty_master(cluster))
         assert [next(steps), next(steps)] == ["open", "moved"]
         [finding] = await find(cluster.url, OPEN)
         assert "the metadata" in finding.loses
         await paste(finding.fix)
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             await assert_whole_and_writable(cluster, engine, engine.topics.all()[topic.name], 1)

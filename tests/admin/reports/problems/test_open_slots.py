@@ -7,7 +7,7 @@ import pytest
 from redbroker.admin.doctor.findings import examine
 from redbroker.admin.reports.problems.open_slots import METADATA_SLOT, describe_open_slot, load_open_slots
 from redbroker.admin.reports.problems.storage_state import load_storage_state
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.engine.redis.resharding import stopped_moves
 from redbroker.settings.config import Settings
 from tests.support.doctor_slots import a_small_cluster, create_on, slot_of
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 async def test_a_move_that_goes_on_and_an_unused_slot_are_harmless() -> None:
     with a_small_cluster(2) as cluster:
         source, target = cluster.nodes
-        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+        async with open_engine(Settings(storage_url=cluster.url)) as engine:
             topic = await create_on(engine, source, batches=1)
             steps = cluster.migrate_key_by_key(slot_of(topic.name), target)
             next(steps)
@@ -43,9 +43,9 @@ async def test_doctor_has_the_same_problem_if_no_engine_can_start(monkeypatch: p
     with a_small_cluster(2) as cluster:
         [target] = [node for node in cluster.nodes if node is not cluster.master_of(METADATA_SLOT)]
         settings = Settings(storage_url=cluster.url, storage_timeout_ms=2_000)
-        async with Engine.open(settings) as engine:
+        async with open_engine(settings) as engine:
             next(cluster.migrate_key_by_key(METADATA_SLOT, target))
             state = await load_storage_state(engine)
             assert state.stops_reports
-        facts, _ = await examine(settings, finds_problems=True)
+        facts, _ = await examine(settings, EXTENSIONS, finds_problems=True)
         assert facts["problems"] == [describe_open_slot(state.open_slots[0])]

@@ -12,6 +12,7 @@ from redbroker.admin.reports.problem_rows import Problem
 from redbroker.admin.reports.problems import storage_state
 from redbroker.admin.reports.problems.storage_state import count_following_replicas
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
@@ -96,7 +97,7 @@ async def test_the_remedy_for_a_master_without_its_file_keeps_all_records(
 ) -> None:
     master, replica = pair
     both = Settings(storage_url=f"{master.url},{replica.address}")
-    async with Engine.open(both if names_replica else Settings(storage_url=master.url)) as engine:
+    async with open_engine(both if names_replica else Settings(storage_url=master.url)) as engine:
         orders, (promote, option) = await kill_after_snapshot(engine, master)
         replica.command(*promote.split())
         master.options = tuple(option.replace("HOST PORT", f"127.0.0.1 {replica.port}").split())
@@ -105,7 +106,7 @@ async def test_the_remedy_for_a_master_without_its_file_keeps_all_records(
             await assert_nothing_lost(engine, orders, replica, master)
         else:
             assert not await can_write(engine, orders)
-            async with Engine.open(both) as restarted:
+            async with open_engine(both) as restarted:
                 await assert_nothing_lost(restarted, orders, replica, master)
 
 
@@ -119,7 +120,7 @@ def two_shards() -> Iterator[Cluster]:
 async def test_the_remedy_for_a_master_without_its_file_keeps_all_records_in_a_cluster(two_shards: Cluster) -> None:
     master = two_shards.master_of(key_slot(b"{orders:0}"))
     replica = two_shards.replica_of(master)
-    async with Engine.open(Settings(storage_url=two_shards.url)) as engine:
+    async with open_engine(Settings(storage_url=two_shards.url)) as engine:
         orders, [promote] = await kill_after_snapshot(engine, master)
         replica.command(*promote.split())
         master.start()
@@ -128,7 +129,7 @@ async def test_the_remedy_for_a_master_without_its_file_keeps_all_records_in_a_c
 
 async def test_a_start_without_that_promotion_loses_the_records_of_the_replica(pair: list[Server]) -> None:
     master, replica = pair
-    async with Engine.open(Settings(storage_url=master.url)) as engine:
+    async with open_engine(Settings(storage_url=master.url)) as engine:
         await kill_after_snapshot(engine, master)
         master.start()
         await until(lambda: replica.command("XLEN", "rb:{orders:0}:log") == 1)
@@ -136,7 +137,7 @@ async def test_a_start_without_that_promotion_loses_the_records_of_the_replica(p
 
 async def test_a_lost_replica_is_critical_while_any_topic_needs_it(pair: list[Server]) -> None:
     master, replica = pair
-    async with Engine.open(Settings(storage_url=master.url)) as engine:
+    async with open_engine(Settings(storage_url=master.url)) as engine:
         orders = await engine.topics.create("orders", 1)
         clicks = await engine.topics.create("clicks", 1, {"min.insync.replicas": 1})
         payments = await engine.topics.create("payments", 1, {"min.insync.replicas": 2})
@@ -166,14 +167,14 @@ async def test_a_lost_replica_is_critical_while_any_topic_needs_it(pair: list[Se
 
 
 async def test_a_replica_is_not_missing_before_its_first_acknowledgement(pair: list[Server]) -> None:
-    async with Engine.open(Settings(storage_url=pair[0].url, replicas=1, min_insync_replicas=1)) as engine:
+    async with open_engine(Settings(storage_url=pair[0].url, replicas=1, min_insync_replicas=1)) as engine:
         [master] = (await storage_state.load_storage_state(engine)).masters
         assert master.copies.in_sync == 2
 
 
 async def test_a_frozen_replica_is_missing(pair: list[Server]) -> None:
     master, replica = pair
-    async with Engine.open(Settings(storage_url=master.url)) as engine:
+    async with open_engine(Settings(storage_url=master.url)) as engine:
         orders = await engine.topics.create("orders", 1)
         replica.stop()
         [problem] = await wait_for(engine, "critical replica_missing")
@@ -186,12 +187,12 @@ async def test_a_frozen_replica_is_missing(pair: list[Server]) -> None:
 
 async def test_a_promoted_replica_lacks_one_of_its_own(pair: list[Server]) -> None:
     master, replica = pair
-    async with Engine.open(Settings(storage_url=master.url)) as engine:
+    async with open_engine(Settings(storage_url=master.url)) as engine:
         orders = await engine.topics.create("orders", 1)
         assert await can_write(engine, orders)
     master.kill()
     replica.command("REPLICAOF", "NO", "ONE")
-    async with Engine.open(Settings(storage_url=replica.url)) as engine:
+    async with open_engine(Settings(storage_url=replica.url)) as engine:
         await wait_for(engine, "critical replica_missing")
         assert not await can_write(engine, orders)
 
@@ -211,7 +212,7 @@ def test_a_replica_counts_only_while_it_acknowledges(fields: str, expected: tupl
 
 
 async def test_with_voters_a_lost_copy_is_critical_only_if_writes_need_it(quorum: Quorum) -> None:
-    async with Engine.open(Settings(storage_url=quorum.url)) as engine:
+    async with open_engine(Settings(storage_url=quorum.url)) as engine:
         orders = await engine.topics.create("orders", 1)
         first, second = await asyncio.to_thread(quorum.replicas)
         first.kill()
@@ -227,12 +228,12 @@ async def test_with_voters_a_lost_copy_is_critical_only_if_writes_need_it(quorum
 async def test_an_emptied_redis_is_listed_until_that_is_accepted() -> None:
     with Server() as server:
         for _ in range(2):
-            async with Engine.open(Settings(storage_url=server.url)) as engine:
+            async with open_engine(Settings(storage_url=server.url)) as engine:
                 await engine.topics.create("orders", 1)
                 await engine.topics.reload()
                 server.command("FLUSHALL")
                 await engine.topics.reload()
-            async with Engine.open(Settings(storage_url=server.url)) as engine:
+            async with open_engine(Settings(storage_url=server.url)) as engine:
                 [problem] = await wait_for(engine, "critical redis_lost_data")
                 assert problem["since_ms"] is not None
                 await follow(engine, "redbroker doctor --dismiss redis_lost_data")
@@ -241,7 +242,7 @@ async def test_an_emptied_redis_is_listed_until_that_is_accepted() -> None:
 
 async def test_neither_a_log_that_opens_late_nor_the_deletion_of_all_topics_is_a_loss() -> None:
     with Server() as server:
-        async with Engine.open(Settings(storage_url=server.url)) as engine:
+        async with open_engine(Settings(storage_url=server.url)) as engine:
             orders = await engine.topics.create("orders", 1)
             server.command("DEL", *server.command("KEYS", "*{orders:0}*"))
             assert await can_write(engine, orders)
@@ -253,7 +254,7 @@ async def test_neither_a_log_that_opens_late_nor_the_deletion_of_all_topics_is_a
 
 async def test_a_master_that_hangs_is_named_and_a_pause_costs_no_map() -> None:
     with Server() as server:
-        async with Engine.open(Settings(storage_url=server.url)) as engine:
+        async with open_engine(Settings(storage_url=server.url)) as engine:
             await engine.topics.create("orders", 1)
             server.stop()
             await wait_for(engine, "critical redis_down", "unknown unknown")

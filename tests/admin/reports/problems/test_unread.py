@@ -14,6 +14,7 @@ from redbroker.admin.reports.problem_rows import Problem, sort_problems
 from redbroker.admin.reports.problems.selection import select_for_service
 from redbroker.admin.reports.service_facts import load_service_facts
 from redbroker.admin.reports.services import build_service_map
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups import lag
@@ -45,7 +46,7 @@ ORDERS = TopicPartition("orders", 0)
 @pytest.fixture
 async def engine(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
     monkeypatch.setattr(retention, "COMMIT_WAIT_S", 0)
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         yield engine
 
 

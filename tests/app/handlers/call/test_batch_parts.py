@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from redbroker import BatchContext, RedBroker, Retry
+from redbroker import BatchContext, Connection, RedBroker, Retry
 from redbroker.app.calls.log_fields import log_fields
-from redbroker.client.connection import Connection
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, committed, orders, reader, values
 from tests.support.waiting import until

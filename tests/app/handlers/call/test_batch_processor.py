@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import Avro, BatchContext, Context, RedBroker, Retry
-from redbroker.client.connection import Connection
+from redbroker import Avro, BatchContext, Connection, Context, RedBroker, Retry
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.repetitions import in_long

@@ -6,10 +6,9 @@ import time
 
 import pytest
 
-from redbroker import KafkaError, RedBroker, Retry
+from redbroker import Connection, KafkaError, RedBroker, Retry
 from redbroker.app.handlers import runner
 from redbroker.app.handlers.call import result_sender
-from redbroker.client.connection import Connection
 from redbroker.client.producer import partition_queue
 from tests.support.reading import committed, orders, reader, values
 from tests.support.rewriting_proxy import error, proxy_to

@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, Retry
+from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers.call.result_sender import AHEAD_S
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.connection import Connection
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.partition_queue import PartitionQueue
 from redbroker.engine.log.appends import WORKER_GONE_S

@@ -14,15 +14,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from redbroker import Connection, Consumer, Producer
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
 from redbroker.app.handlers.commit.commits import SubscriptionCommits, format_metadata, parse_metadata
 from redbroker.app.handlers.commit.skipped_events import SkippedEvents
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
-from redbroker.client.consumer.consumer import Consumer
-from redbroker.client.producer.producer import Producer
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat

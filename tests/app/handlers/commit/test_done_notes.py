@@ -7,13 +7,12 @@ from typing import Any, Literal
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import Connection, RedBroker
 from redbroker.app.handlers.commit import done_notes
 from redbroker.app.handlers.commit.commits import parse_metadata
 from redbroker.app.handlers.order import backlog
 from redbroker.app.sending.sender import Sender
 from redbroker.base.background import FINISH_S
-from redbroker.client.connection import Connection
 from redbroker.client.remote.done_journals import RemoteDoneJournals
 from redbroker.engine.groups.done_journals import DoneJournals
 from redbroker.engine.groups.offsets import Commit

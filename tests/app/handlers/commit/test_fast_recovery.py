@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection
 from redbroker.app.app import RedBroker
 from redbroker.app.handlers.commit.commits import parse_metadata
 from redbroker.app.handlers.commit.fast_recovery import FIRST_RECORDS
 from redbroker.app.retries import Retry
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.client.consumer.commits import Commits
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit

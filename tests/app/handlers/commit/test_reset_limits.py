@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, Retry
+from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers import read_limits
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.done_records import DoneRecords, format_done
 from redbroker.engine.rules.skipped_events import ResetLimit, parse_ledger

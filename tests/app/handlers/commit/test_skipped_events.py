@@ -6,8 +6,7 @@ from typing import Literal
 
 import pytest
 
-from redbroker import RedBroker
-from redbroker.client.connection import Connection
+from redbroker import Connection, RedBroker
 from redbroker.engine.rules.skipped_events import parse_ledger
 from tests.support.reading import append, committed, orders
 from tests.support.waiting import until

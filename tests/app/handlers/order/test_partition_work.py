@@ -6,9 +6,8 @@ from collections import Counter
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import BatchContext, RedBroker
+from redbroker import BatchContext, Connection, RedBroker
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection
 from tests.support.apps import host_of, instance_of
 from tests.support.reading import FIRST, append, reader, values
 from tests.support.servers import Server

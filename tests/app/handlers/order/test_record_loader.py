@@ -5,9 +5,8 @@ import tracemalloc
 
 import pytest
 
-from redbroker import RedBroker, Retry
+from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers.order import backlog
-from redbroker.client.connection import Connection
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.waiting import until

@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import Context, RedBroker, Retry
+from redbroker import Connection, Context, RedBroker, Retry
 from redbroker.app.handlers import read_limits
 from redbroker.app.handlers.commit.commits import parse_metadata
-from redbroker.client.connection import Connection
 from redbroker.client.types import OffsetAndMetadata
 from tests.support.apps import host_of
 from tests.support.reading import FIRST, committed, reader, values

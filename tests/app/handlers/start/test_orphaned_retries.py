@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from redbroker import Connection
 from redbroker.app.app import RedBroker
 from redbroker.app.handlers.start.orphaned_retries import log_orphaned_retries
 from redbroker.app.retries import Retry
-from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
 from tests.support.apps import instance_of
 from tests.support.waiting import until

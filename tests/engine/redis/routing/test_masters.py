@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.redis.discovery import ask_node
 from redbroker.engine.redis.routing import masters
 from redbroker.engine.slots import SLOTS, key_slot
@@ -112,7 +112,7 @@ async def test_a_cluster_of_one_can_become_a_single_server_again() -> None:
 
 async def test_the_replica_of_the_single_server_is_not_awaited_in_the_cluster() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, metadata_refresh_ms=100)) as engine:
+        async with open_engine(Settings(storage_url=master.url, metadata_refresh_ms=100)) as engine:
             await accepted(engine)
             master.command("SAVE")
             replica.kill()

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
@@ -56,7 +57,7 @@ class Process:
 
 @contextlib.asynccontextmanager
 async def run_process(server: Server, name: str) -> AsyncIterator[Process]:
-    async with Engine.open(Settings(storage_url=server.url)) as engine:
+    async with open_engine(Settings(storage_url=server.url)) as engine:
         process = Process(engine, name)
         try:
             await process.join()

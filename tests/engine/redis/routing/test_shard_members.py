@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker import Producer
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
-from redbroker.engine import Engine
 from redbroker.engine.redis import replicas_in_sync
 from redbroker.engine.redis.discovery import ask_node
 from redbroker.engine.redis.replicas import Replica
@@ -144,7 +144,7 @@ async def test_a_replica_that_has_stopped_is_awaited_until_the_cluster_forgets_i
     with a_cluster(1, 1, binary=binary) as cluster:
         master, replica = cluster.nodes
         replica_id = read_id(replica)
-        async with Engine.open(Settings(storage_url=master.url, metadata_refresh_ms=100)) as engine:
+        async with open_engine(Settings(storage_url=master.url, metadata_refresh_ms=100)) as engine:
             await accepted(engine)
             getattr(replica, mishap)()
             await until(lambda: b"fail" in master.command("CLUSTER", "NODES"))
@@ -161,7 +161,7 @@ async def test_a_replica_that_has_missed_a_failover_is_still_awaited(binary: str
     with a_cluster(1, 2, *NO_FAILOVERS, binary=binary) as cluster:
         master, successor, crashed = cluster.nodes
         crashed_id = read_id(crashed)
-        async with Engine.open(Settings(storage_url=master.url, metadata_refresh_ms=100)) as engine:
+        async with open_engine(Settings(storage_url=master.url, metadata_refresh_ms=100)) as engine:
             await accepted(engine)
             crashed.kill()
             successor.command("CLUSTER", "FAILOVER", "TAKEOVER")
@@ -184,7 +184,7 @@ async def test_a_crashed_replica_is_awaited_although_another_master_does_not_kno
         master, other_master, replica, _ = cluster.nodes
         replica_id = read_id(replica)
         other_address = parse_address(other_master.address)
-        async with Engine.open(Settings(storage_url=master.url)) as engine:
+        async with open_engine(Settings(storage_url=master.url)) as engine:
             monkeypatch.setattr(
                 "redbroker.engine.redis.routing.masters.discover",
                 lambda target, _: ask_node(other_address, target.access),
@@ -224,7 +224,7 @@ async def test_a_deleted_replica_is_not_taken_for_a_promoted_one(
     monkeypatch.setattr(replicas_in_sync, "PROMOTED_S", 600)
     with a_cluster(1, 2, *NO_FAILOVERS) as cluster:
         *others, deleted = cluster.nodes
-        async with Engine.open(Settings(storage_url=others[0].url, replicas=replicas)) as engine:
+        async with open_engine(Settings(storage_url=others[0].url, replicas=replicas)) as engine:
             await accepted(engine)
             for node in others:  # as `redis-cli --cluster del-node` does it
                 node.command("CLUSTER", "FORGET", read_id(deleted))
@@ -237,7 +237,7 @@ async def test_a_deleted_replica_is_not_taken_for_a_promoted_one(
 async def test_a_replica_that_changes_its_master_counts_for_neither_until_it_has_its_copy(binary: str) -> None:
     with a_cluster(2, 1, *NO_FAILOVERS, binary=binary, slots=[range(1, SLOTS), [0]]) as cluster:
         new_master, _, _, replica = cluster.nodes
-        async with Engine.open(Settings(storage_url=new_master.url, metadata_refresh_ms=100)) as engine:
+        async with open_engine(Settings(storage_url=new_master.url, metadata_refresh_ms=100)) as engine:
             await accepted(engine)
             new_master.command("CONFIG", "SET", "repl-diskless-sync-delay", "600")
             replica.command("CLUSTER", "REPLICATE", read_id(new_master))

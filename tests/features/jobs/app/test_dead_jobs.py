@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine import Engine
 from redbroker.engine.metadata.configs import QUEUE_CONFIGS
 from redbroker.engine.shares.shares import ShareLimits, ShareRules
 from redbroker.features.jobs.app import records
@@ -103,7 +103,7 @@ async def test_a_cancelled_job_gets_no_dead_letter(valkey: Server, copier: str, 
     app = RedBroker(valkey.url)
     jobs = app.queue("jobs", value=int, lock="2s", retry=Retry(attempts=1))
     limits = ShareLimits(lock_ms=1_000, attempts_max=1, dead_letters=True)
-    async with app.sending(), Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with app.sending(), open_engine(Settings(storage_url=valkey.url)) as engine:
         await jobs.send(0, result=True)
         job = await jobs.send(1, **options)
         await engine.topics.reload()

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.client.clock import ManualClock
-from redbroker.engine import Engine
 from redbroker.features.jobs.app.scheduler import Scheduler
 from redbroker.features.jobs.storage import redis_store
 from redbroker.features.jobs.storage.schedules import Schedule
@@ -17,7 +17,7 @@ from tests.support.waiting import until
 async def test_there_is_a_pause_if_the_next_time_has_passed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redis_store, "find_next_time_ms", lambda every, tz, after_ms: after_ms - 1)
     clock = ManualClock()
-    async with Engine.in_memory(Settings(), clock.now_ms) as engine:
+    async with open_in_memory(Settings(), clock.now_ms) as engine:
         topic = await engine.topics.ensure("reports")
         job = build_batch([Record(0, 0, None, b"{}", [])])
         for name in ("first", "second"):

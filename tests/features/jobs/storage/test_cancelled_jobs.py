@@ -2,8 +2,8 @@
 
 from functools import partial
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
-from redbroker.engine import Engine
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import EXHAUSTED, AcquiredRange
 from redbroker.features.jobs.rules.records import ID_HEADER, RESULT_HEADER, TTL_MS
@@ -17,7 +17,7 @@ from tests.support.failures import paused
 
 async def test_a_job_is_left_out_only_when_the_replicas_have_its_cancellation() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             results = engine.results
             topic = await engine.topics.ensure("jobs", 1)
             job_id = new_id()

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.keys import GroupKeys
 from redbroker.features.jobs.storage.limits import NO_LIMIT, Limit
@@ -59,7 +60,7 @@ async def test_a_repeated_call_counts_once_and_an_older_one_not_at_all(engine: E
 
 @pytest.mark.virtual_time
 async def test_permits_end_with_their_lease_unless_it_is_renewed(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         ann, ben = (Process(engine, name, Limit(running_max=1)) for name in ("ann", "ben"))
         ann.lease_ms = 1_000
         assert await ann.take([0]) == [True]
@@ -78,7 +79,7 @@ async def test_no_span_has_more_starts_than_the_rate_and_little_room_is_lost(val
     draw = random.Random(starts_max)
     now_s = asyncio.get_running_loop().time
     starts = list[tuple[float, float]]()  # the times before and after the call
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         ann = Process(engine, "ann", Limit(starts_max, 10_000))
         for _ in range(500):
             await asyncio.sleep(draw.uniform(0, 0.1))
@@ -105,7 +106,7 @@ async def test_limits_go_with_their_group(engine: Engine) -> None:
 
 
 async def test_a_full_redis_gives_permits(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         valkey.command("CONFIG", "SET", "maxmemory", "1")
         try:
             assert await Process(engine, "ann", Limit(1, HOUR_MS)).take([0, 0]) == [True, False]
@@ -128,7 +129,7 @@ async def test_a_rate_with_another_span_counts_the_earlier_starts(engine: Engine
 @pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_permits_run_out_only_while_processes_call(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         ann, ben = (Process(engine, name, Limit(running_max=1)) for name in ("ann", "ben"))
         ann.lease_ms = 60_000
         ben.lease_ms = 60_000

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.shares.shares import PARK_MS, Acknowledgement, ShareLimits, SharePartition
@@ -84,7 +85,7 @@ async def test_a_job_that_was_cancelled_or_has_run_meanwhile_is_not_woken(engine
 @pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_job_that_is_not_woken_is_due_at_last_and_leaves_no_entry(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         share = await fill(engine)
         await lock(share, 2)
         await park_jobs(engine.storage, share, "ann", "f", [0])

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.features.jobs.storage.keys import build_replies_channel
 from redbroker.features.jobs.storage.replies import FIRST_READ_S, REPLY_BYTES_MAX
@@ -16,7 +17,7 @@ from tests.support.waiting import until
 
 @pytest.fixture
 async def caller(valkey: Server) -> AsyncIterator[Engine]:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         async with asyncio.timeout(5):
             while not await engine.results.replies.find_address("prices"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)

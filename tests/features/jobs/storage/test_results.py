@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.features.jobs.rules.records import TTL_MS, JobDelivery
@@ -44,7 +45,7 @@ async def test_an_expected_result_arrives_even_if_its_notification_is_missed(eng
 
 
 async def test_an_expected_result_needs_no_read_and_leaves_no_subscription(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         with engine.results.expecting("j1") as wait_for_reply:
             await until(lambda: engine.notifications.get_subscription(b"rb:{r:j1}:result"))
             await engine.results.store("j1", b"=42")
@@ -54,14 +55,14 @@ async def test_an_expected_result_needs_no_read_and_leaves_no_subscription(valke
 
 
 async def test_a_result_expires(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         await engine.results.store("j1", b"42")
     assert 0 < valkey.command("PTTL", "rb:{r:j1}:result") <= TTL_MS
 
 
 async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             await engine.topics.ensure("quick", 1, {"min.insync.replicas": "1"})
             results = engine.results
             await results.register("j1", "safe", b"{}", 0, topic="safe")
@@ -86,7 +87,7 @@ async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue()
 
 async def test_a_job_is_skipped_only_when_the_replicas_have_its_cancellation() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             results = engine.results
             begin = partial(results.begin, queue="safe", attempt=1, lock_ms=1_000, keep_ms=60_000, if_cancelled=b"!")
             await results.register("j1", "safe", b"{}", 0, topic="safe")
@@ -105,7 +106,7 @@ async def test_a_job_is_skipped_only_when_the_replicas_have_its_cancellation() -
 
 async def test_the_result_of_a_delivery_waits_for_the_copies_of_its_queue() -> None:
     with a_master() as (master, replica):
-        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+        async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             results = engine.results
             delivery = JobDelivery("safe", partition=0, offset=0, digest="ab", member="ann", attempt=1)
             await results.begin("j1", "safe", 1, lock_ms=60_000, keep_ms=60_000, if_cancelled=b"!", delivery=delivery)
@@ -122,7 +123,7 @@ async def test_the_result_of_a_delivery_waits_for_the_copies_of_its_queue() -> N
 async def test_a_job_runs_if_its_cancellation_is_lost_before_the_replicas_have_it(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         results = engine.results
         await results.register("j1", "safe", b"{}", 0, topic="")
         assert await results.cancel("j1", b"!")

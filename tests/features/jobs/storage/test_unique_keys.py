@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import NewRecord, new_id
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
@@ -16,7 +16,7 @@ APPENDED = 10**15
 
 
 async def test_only_the_keys_of_unfinished_jobs_stay(valkey: Any) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
         topic = await engine.topics.create(QUEUE)
         await engine.topics.configs.change_group(QUEUE, {KEEP: "3600000"})
         keys = engine.log.partitions.get(topic, 0).keys

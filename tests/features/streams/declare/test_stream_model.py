@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from redbroker import Connection, RedBroker
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.features.streams.kafka.catalogue import CATALOGUE
@@ -136,7 +137,7 @@ def check_joined(found: list[Any], expected: list[Any], is_chain: bool) -> None:
 async def test_each_record_puts_out_the_same(topology: str, all_seeds: bool) -> None:
     scenarios = [name for name in recorded()[1][topology] if all_seeds or not LATER_SEED.fullmatch(name)]
     assert scenarios
-    async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+    async with open_in_memory(SETTINGS, lambda: 0) as engine:
         driver = build(engine, topology)
         for scenario in scenarios:
             await driver.start(f"{topology} {scenario}")
@@ -154,7 +155,7 @@ async def test_batches_and_restarts_change_nothing(valkey: Server, topology: str
     """Tasks process several records at once, and others continue with their state in Redis."""
     records, expected = read(topology, list(recorded()[1][topology])[-1])
     found = []
-    async with Engine.open(settings(valkey.unix_url)) as engine:
+    async with open_engine(settings(valkey.unix_url)) as engine:
         driver = build(engine, topology)
         for number, (topic, together) in enumerate(batches(records)):
             if number % 4 == 0:

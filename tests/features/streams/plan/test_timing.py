@@ -10,8 +10,8 @@ import pytest
 
 from redbroker import Producer, RedBroker, tumbling
 from redbroker.app.testing.app_test import MemoryConnection
+from redbroker.app.wiring.engine import open_engine
 from redbroker.client.clock import Clock
-from redbroker.engine import Engine
 from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.run.operators.process import KeyContext
 from redbroker.settings.config import Settings
@@ -47,7 +47,7 @@ def count_late(app: RedBroker) -> int:
 
 
 async def write(url: str, rows: list[Row]) -> None:
-    async with Engine.open(Settings(storage_url=url)) as engine:
+    async with open_engine(Settings(storage_url=url)) as engine:
         for name in ("sales", "other"):
             await engine.topics.create(name, 2, {"retention.ms": "-1"})
         await engine.topics.create("totals", 1, {"retention.ms": "-1"})

@@ -10,6 +10,7 @@ import orjson
 import pytest
 
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.features.tier.admin.findings import check_tier
@@ -37,7 +38,7 @@ async def sentences(engine: Engine) -> list[str]:
 
 
 async def test_a_cluster_without_a_bucket_has_no_findings(valkey: Server) -> None:
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         assert await check_tier(engine) == ("", [])
 
 
@@ -84,7 +85,7 @@ async def test_the_advice_to_recover_ends_with_the_recovery(engine: Engine, valk
         await until(lambda: valkey.command("HEXISTS", keys.tier, f"failure:{engine.workers.node_id}"))
     assert b"redbroker tier recover" in b"".join(valkey.command("HVALS", keys.tier))
     await again(valkey.url, f"file://{tmp_path}")
-    _, findings = await examine(engine.settings)
+    _, findings = await examine(engine.settings, EXTENSIONS)
     assert [finding for finding in findings if "recover" in finding.fix] == []
 
 
@@ -100,7 +101,7 @@ async def test_a_claim_hides_earlier_errors_but_not_later_ones(engine: Engine) -
 
 async def test_a_worker_without_the_bucket(engine: Engine, valkey: Server) -> None:
     await engine.topics.create("t", configs=LOCAL_NOTHING)
-    async with Engine.open(Settings(storage_url=valkey.url)) as other:
+    async with open_engine(Settings(storage_url=valkey.url)) as other:
         await other.workers.register("127.0.0.1", 9999)
         assert await sentences(other) == ["risk worker 127.0.0.1:9999: it does not use the bucket"]
 
@@ -109,7 +110,7 @@ async def test_wrong_credentials_and_old_versions(valkey: Server, monkeypatch: p
     with S3Server() as s3:  # of its own, because it cannot forget versions
         for name, value in s3.environment.items():
             monkeypatch.setenv(name, value)
-        async with Engine.open(Settings(storage_url=valkey.url, tier_url=s3.url)) as engine:
+        async with open_engine(Settings(storage_url=valkey.url, tier_url=s3.url)) as engine:
             assert await check_tier(engine) == (s3.url, [])
             monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
             _, [finding] = await check_tier(engine)

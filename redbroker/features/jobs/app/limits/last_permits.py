@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
+from redbroker.app.wiring.connection import Connection
 from redbroker.base.errors import KafkaError
-from redbroker.client.connection import Connection
 from redbroker.engine.startup import resolve_embedded
 from redbroker.features.jobs.app.stores import create_queue_store
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.engine import Engine
 from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.run.operator import Transform
@@ -125,7 +126,7 @@ async def test_the_changes_lead_from_one_result_of_the_query_to_the_next(seeds: 
         table, query = draw_program(random, app)
         changes = record_changes(table)
         inputs = [(random.choice("aab"), random.choice("xy"), random.choice([None, *range(7)])) for _ in range(30)]
-        async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+        async with open_in_memory(SETTINGS, lambda: 0) as engine:
             driver = Batches(engine, app, table)
             await driver.start()
             for time_ms, record in enumerate(inputs):

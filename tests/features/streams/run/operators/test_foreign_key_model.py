@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.types import ConsumerRecord
 from redbroker.client.values.serdes import JSON, TEXT
 from redbroker.engine import Engine
@@ -88,7 +89,7 @@ async def test_any_order_of_messages_ends_at_the_result_of_the_query(shape: str,
     random = Random(f"{shape} {how}")
     app = RedBroker(application_id="app")
     tables: dict[str, dict[str, int | None]] = {"left": {}, "right": {}}
-    async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+    async with open_in_memory(SETTINGS, lambda: 0) as engine:
         network = Network(engine, app, build_join(app, shape, how))
         await network.start()
         for number in range(rounds):

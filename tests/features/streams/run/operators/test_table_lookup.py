@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, tumbling
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.features.streams.declare.stream import Stream
@@ -53,7 +54,7 @@ async def test_changes_after_the_grace_are_too_late_in_every_batch() -> None:
     changes = [("b", "Eve", 30), ("a", "Bob", 9)]
     for batches in [changes], [[each] for each in changes]:
         app = RedBroker(application_id="app")
-        async with Engine.in_memory(Settings(), lambda: 0) as engine:
+        async with open_in_memory(Settings(), lambda: 0) as engine:
             driver = Driver(engine, app, joined(app, grace=timedelta(milliseconds=5)))
             await driver.start()
             await driver.send("users", [("a", "Ann", 1)])

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, hopping, session, tumbling
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.base.troubles import Troubles
 from redbroker.client.clock import Clock
 from redbroker.client.values.serdes import JSON, TEXT
@@ -137,7 +138,7 @@ async def results_of(build: Build, seed: int, most: int) -> Any:
     """Some records are late, have the same time, or no key or value. The second half is for a new owner."""
     random = Random(seed)
     now_ms = 10_000
-    async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+    async with open_in_memory(SETTINGS, lambda: 0) as engine:
         driver = driver_of(engine, build)
         for half in range(2):
             await driver.start()
@@ -183,7 +184,7 @@ async def test_topics_in_turns_need_hardly_more_calls_than_one_after_the_other()
             nonlocal calls
             calls += event == "call"
 
-        async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+        async with open_in_memory(SETTINGS, lambda: 0) as engine:
             driver = driver_of(engine, lambda a, b, c: table(a).join(table(b), pair, how="outer"))
             await driver.start()
             for time_ms, topic in enumerate("ab" + topics):

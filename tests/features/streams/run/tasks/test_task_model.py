@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, hopping, session, sliding, tumbling
-from redbroker.engine import Engine
+from redbroker.app.wiring.engine import open_in_memory
 from redbroker.features.streams.declare.flow import Flow
 from redbroker.features.streams.run.operators.process import KeyContext
 from redbroker.settings.config import Settings
@@ -153,7 +153,7 @@ async def run_steps(name: str, seed: int, *, restarts: bool) -> list[tuple[str, 
     """Send the records of a seed one by one. Return the topic, the record and the results of each."""
     app = RedBroker(application_id="app")
     steps = []
-    async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+    async with open_in_memory(SETTINGS, lambda: 0) as engine:
         driver = Driver(engine, app, APPS[name](app))
         await driver.start()
         for topic, record in records(seed):
@@ -205,7 +205,7 @@ async def steps_of(name: str, count: int, together: int) -> int:
         steps += 1
         return step
 
-    async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+    async with open_in_memory(SETTINGS, lambda: 0) as engine:
         driver = Driver(engine, app, build(app))
         before = sys.gettrace()
         await driver.start()

@@ -11,8 +11,8 @@ import orjson
 import pytest
 
 from redbroker import Producer, RedBroker, WindowedKey, tumbling
+from redbroker.app.wiring.engine import open_engine, open_in_memory
 from redbroker.client.clock import Clock
-from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.features.streams.declare.topology import find_plan
 from redbroker.features.streams.run.operators import time_windows
@@ -91,7 +91,7 @@ async def test_a_task_that_works_through_due_results_is_not_stuck(
 async def test_a_task_is_behind_until_its_results_are_sent() -> None:
     app = RedBroker(application_id="app")
     app.stream("orders").group_by(lambda order: order, name="by-order").count()
-    async with Engine.in_memory(Settings(), lambda: 0) as engine:
+    async with open_in_memory(Settings(), lambda: 0) as engine:
         call = engine.storage.call
         keys = TaskKeys("rb", "app", "orders", 0)
         topic = await engine.topics.ensure("orders", 1)
@@ -239,7 +239,7 @@ async def test_a_task_gets_far_ahead_while_others_are_read(monkeypatch: pytest.M
 async def test_a_replay_with_a_foreign_key_does_not_wait_for_itself(valkey: Server) -> None:
     """Task 1 is at its end, but answers for it could still come, because task 0 is not. So task 0 must not wait."""
     count = 100
-    async with Producer(valkey.url) as producer, Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with Producer(valkey.url) as producer, open_engine(Settings(storage_url=valkey.url)) as engine:
         for name in ("cards", "owners"):
             await engine.topics.create(name, 2, {"retention.ms": "-1"})
         await producer.send("owners", '"Rome"', key="ann", timestamp_ms=1)

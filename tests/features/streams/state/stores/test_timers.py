@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.features.streams.state.stores import timers as module
 from redbroker.features.streams.state.stores.timers import Timers
@@ -23,7 +24,7 @@ async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, 
     model = dict[bytes, int]()
     now_ms = 0
     keys = TaskKeys("rb", "test", "in", 0)
-    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+    async with open_engine(Settings(storage_url=valkey.url)) as engine:
         stored = StoredTask(engine.storage, engine.durability, keys, 1_000)
         await stored.take("test", 1)
 

@@ -13,9 +13,8 @@ import pytest
 import redbroker
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.blocking import Admin, Consumer, Producer
+from redbroker.blocking import Admin, Consumer, Producer, SendLimit
 from redbroker.client import blocking_client
-from redbroker.client.blocking import SendLimit
 from redbroker.client.errors import DeliveryError
 from redbroker.settings.config import SettingsError
 from tests.support.servers import Server, wait_until
