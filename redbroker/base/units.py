@@ -1,4 +1,9 @@
-"""Times and sizes as people write them: `7d`, `1.5 hours`, `1h30m`, `512MiB`, `10 GB`."""
+"""Times and sizes as people write them: `7d`, `1.5 hours`, `1h30m`, `PT1H`, `512MiB`, `10 GB`.
+
+This is the one parser for them: settings, flags, configs and the arguments of the SDK (`durations.py`) all use it.
+The standard library has none. pydantic's `timedelta` rejects `30s`, `15m`, `12h`, `2w` and `1h30m`, and would add
+0.07 s of CPU time and 8 MB to the start of a worker.
+"""
 
 import re
 from collections.abc import Mapping
@@ -46,6 +51,8 @@ BYTES_BY_UNIT = _index_by_name(
 NUMBER_AND_UNIT = r"(\d{1,18}(?:\.\d{1,9})?)\s?([A-Za-z]{1,12})"
 CASE_SENSITIVE_UNIT = re.compile("M|[KMGTP]b")
 """Units whose case matters: M could be months, and Mb are megabits."""
+ISO_DURATION = r"P(?:(\d{1,9})D)?(?:T(?=\d)(?:(\d{1,9})H)?(?:(\d{1,9})M)?(?:(\d{1,9}(?:\.\d{1,9})?)S)?)?"
+"""An ISO 8601 duration, as Java's Duration.parse and thus Kafka read it: PnDTnHnMn.nS."""
 
 
 def parse_time_ms(string: str) -> int | None:
@@ -57,6 +64,15 @@ def parse_time_ms(string: str) -> int | None:
 def parse_exact_ms(string: str) -> float | None:
     """Parse a time such as `1.5ms` to milliseconds, without rounding. Return None if it is not a time with a unit."""
     return _parse_amount(string, MS_BY_UNIT)
+
+
+def parse_iso_duration_ms(string: str) -> int | None:
+    """Parse a time such as `PT1H30M`, in any case, and round it to milliseconds. Return None for other strings."""
+    match = re.fullmatch(ISO_DURATION, string.upper(), re.ASCII)
+    if match is None:
+        return None
+    parts = [f"{number}{unit}" for number, unit in zip(match.groups(), "dhms", strict=True) if number]
+    return parse_time_ms(" ".join(parts))
 
 
 def parse_size_bytes(string: str) -> int | None:

@@ -1,6 +1,7 @@
 """The fields of `Settings`: their defaults and limits, and how strings become values.
 
-pydantic can do this, too. But then a worker would start 0.1 s later, and need 10 MB more.
+pydantic can do this, too, but a worker does not load it otherwise. A pydantic model of these fields adds 0.1 s of CPU
+time to the 0.3 s that a worker needs for its imports, and 10 MB to each of its processes.
 """
 
 import os

@@ -1,21 +1,18 @@
 """The settings of a consumer, with Kafka's names, and its rebalance listener."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from datetime import timedelta
 from typing import Any, ClassVar, Literal
 
-from pydantic import Field, TypeAdapter, ValidationError, field_validator
+from pydantic import Field, field_validator
 from pydantic_core import PydanticCustomError
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.base.units import parse_time_ms
+from redbroker.base.units import parse_iso_duration_ms, parse_time_ms
 from redbroker.client.config import ClientConfig
 from redbroker.engine.metadata.topic import check_name
 
 __all__ = ["ConsumerConfig", "RebalanceListener", "validate_topics"]
-
-DURATION = TypeAdapter(timedelta)
 
 
 class ConsumerConfig(ClientConfig):
@@ -120,13 +117,9 @@ def _parse_duration_ms(policy: str) -> int | None:
     prefix, _, duration = policy.partition(":")
     if prefix != "by_duration":
         return None
-    if not duration.startswith("P"):
-        return parse_time_ms(duration)
-    try:
-        interval = DURATION.validate_python(duration)
-    except ValidationError:
-        return None
-    return interval // timedelta(milliseconds=1) if interval >= timedelta() else None
+    if duration.startswith("P"):
+        return parse_iso_duration_ms(duration)
+    return parse_time_ms(duration)
 
 
 def validate_topics(topics: Collection[str]) -> tuple[str, ...]:

@@ -2,11 +2,9 @@
 
 import re
 
+from redbroker.base.units import parse_iso_duration_ms
+
 BY_DURATION = "by_duration:"
-DURATION = re.compile(
-    r"P(?:(\d{1,9})D)?(?:T(?=\d)(?:(\d{1,9})H)?(?:(\d{1,9})M)?(?:(\d{1,9}(?:\.\d{1,9})?)S)?)?", re.ASCII
-)
-"""An ISO 8601 duration, as Java's Duration.parse reads it: PnDTnHnMn.nS."""
 TOPIC = re.compile(r"(?!__|\.{1,2}$)[A-Za-z0-9._-]{1,249}", re.ASCII)
 
 
@@ -19,13 +17,10 @@ def check_auto_offset_reset(value: str) -> str:
 
 def parse_by_duration_ms(value: str) -> int:
     """Parse `by_duration:PnDTnHnMn.nS` to milliseconds: how far back a share group starts. Raises ValueError."""
-    match = DURATION.fullmatch(value.removeprefix(BY_DURATION).upper())
-    if not value.startswith(BY_DURATION) or match is None or not any(match.groups()):
+    duration_ms = parse_iso_duration_ms(value.removeprefix(BY_DURATION))
+    if not value.startswith(BY_DURATION) or duration_ms is None:
         raise ValueError("expected earliest, latest or by_duration:PnDTnHnMn.nS, for example by_duration:PT2H30M")
-    days, hours, minutes, seconds = (float(part or 0) for part in match.groups())
-    total_hours = days * 24 + hours
-    total_minutes = total_hours * 60 + minutes
-    return round(total_minutes * 60_000 + seconds * 1_000)
+    return duration_ms
 
 
 def check_dead_letter_topic(value: str) -> str:

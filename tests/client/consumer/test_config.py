@@ -39,6 +39,7 @@ def test_values_of_auto_offset_reset(policy: str, ago_ms: int | None) -> None:
         "by_duration:1x",
         "by_duration:3600",
         "by_duration:P",
+        "by_duration:P1W",
         "by_duration:-PT1H",
         "by_duration:PT-1H",
         "by_duration:01:00:00",
