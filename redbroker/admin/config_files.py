@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,8 @@ from typing import Any
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.base.text_files import clean_env_value, parse_toml, to_utf8
+from redbroker.base.quotes import clean_env_value
+from redbroker.base.text_files import NotUtf8Error, decode_text
 from redbroker.settings.config import Settings, normalise_setting_name
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, RULES
 from redbroker.settings.kafka_configs.values import HIDDEN, format_config_value, without_units
@@ -116,7 +118,7 @@ def _convert_to_ms(configs: Mapping[str, str], path: Path) -> dict[str, str]:
 
 
 def _read_content(path: Path) -> str:
-    """Read a file as a string. Raises `UsageError` if it cannot be read, or is too large."""
+    """Read a file as a string. Raises `UsageError` if it cannot be read, is too large, or is not UTF-8."""
     try:
         with open(os.path.expanduser(path), "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
@@ -124,7 +126,10 @@ def _read_content(path: Path) -> str:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from None
     if len(content) > FILE_BYTES_MAX:
         raise UsageError(f"{path} is too large for a file with configs")
-    return to_utf8(content).decode(errors="replace")  # comments can have any encoding
+    try:
+        return decode_text(content)
+    except NotUtf8Error as error:
+        raise UsageError(f"{path} is {error}") from None
 
 
 def _parse_pairs(content: str, path: Path) -> Iterator[tuple[str, Any]]:
@@ -135,7 +140,7 @@ def _parse_pairs(content: str, path: Path) -> Iterator[tuple[str, Any]]:
     with contextlib.suppress(orjson.JSONDecodeError):
         return _parse_json(orjson.loads(content), path)
     with contextlib.suppress(ValueError):
-        return _flatten(parse_toml(content))
+        return _flatten(tomllib.loads(content))
     return _parse_lines(content, path)
 
 

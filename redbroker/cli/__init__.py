@@ -15,7 +15,7 @@ from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import report_error
 from redbroker.cli import login
 from redbroker.cli.application import run
-from redbroker.cli.habits import check_pasted, suggest_replacement
+from redbroker.cli.habits import suggest_replacement
 
 SHOWN_CHARS_MAX = 250
 
@@ -25,8 +25,6 @@ def main(words: list[str] | None = None) -> NoReturn:
     command_line = login.move_server_flag_first(sys.argv[1:] if words is None else words)
     login.remember({})  # forgets the login options of an earlier call in this process
     try:
-        if not all(map(str.isascii, command_line)):
-            check_pasted(command_line)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # from now on, Ctrl-C raises KeyboardInterrupt
         run(command_line)
     except SystemExit as system_exit:

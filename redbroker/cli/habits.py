@@ -1,14 +1,6 @@
-"""What people type who know Kafka's tools and kcat, or paste from documents, and what to type here."""
+"""What people type who know Kafka's tools and kcat, and what to type here."""
 
 import re
-import sys
-from itertools import pairwise
-
-from redbroker.base.errors import UsageError
-
-DASH = "[\u2010-\u2015\u2212]"
-PASTED_CHARACTER = re.compile(f"^{DASH}|(?:^|=)[\u2018-\u201f\u00ab]|[\u00a0\u2007\u200b\u202f\ufeff]")
-"""Dashes and quotes of word processors where the shell needs others, and spaces that separate no words."""
 
 REPLACEMENTS = {
     **dict.fromkeys(
@@ -58,22 +50,3 @@ def suggest_replacement(failure: BaseException | None) -> str | None:
     if unknown_word not in REPLACEMENTS:
         return None
     return f"instead of {unknown_word}, use {REPLACEMENTS[unknown_word]}"
-
-
-def check_pasted(words: list[str]) -> None:
-    """Report the first dash, quote or space of a word processor in a command line.
-
-    Raises `UsageError` for a flag such as `–partitions`, which would be taken as the name of a topic. Other such
-    characters get only a warning, because they may be meant.
-    """
-    for previous_word, word in pairwise(["", *words]):
-        if match := PASTED_CHARACTER.search(word):
-            character = match[0][-1]  # the match can also include a `=` before it
-            finding = f"the command has the character U+{ord(character):04X} {character!r}"
-            sentence = f"{finding} of a word processor or web page; fix: type -, ' or a space instead"
-            looks_like_flag = re.match(f"{DASH}+-?[a-z]", word)
-            may_be_option_value = previous_word.startswith("-")
-            if looks_like_flag and not may_be_option_value:
-                raise UsageError(sentence)
-            print(f"warning: {sentence}, unless it is meant.", file=sys.stderr)
-            return

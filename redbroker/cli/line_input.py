@@ -6,10 +6,11 @@ import stat
 from collections.abc import AsyncIterator, Callable
 
 from redbroker.base.errors import UsageError
-from redbroker.base.text_files import BYTE_ORDER_MARKS
 
 READ_BYTES = 1 << 20
 """Maximum bytes read from the input at once; bounds the records in flight."""
+BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
+"""Byte order marks, and the encoding of the text after them. Spreadsheets export tables in each of these."""
 CR_FIX = r"tr -s '\r' '\n' < FILE"
 FIX_BY_FILE_SIGNATURE = {
     b"\x1f\x8b\x08": "gunzip -c FILE",

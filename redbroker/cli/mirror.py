@@ -10,7 +10,8 @@ import typer
 
 from redbroker.admin.caller import ThisProcess
 from redbroker.base.errors import UsageError
-from redbroker.base.text_files import strip_quotes, to_utf8
+from redbroker.base.quotes import strip_quotes
+from redbroker.base.text_files import NotUtf8Error, decode_text
 from redbroker.base.units import format_count
 from redbroker.cli.output import print_json, print_result, print_rows, show_progress
 from redbroker.cli.running import load_redis_settings
@@ -185,9 +186,9 @@ def _read_kafka_options(path: Path | None) -> dict[str, str]:
     if path is None:
         return {}
     try:
-        lines = [line.strip() for line in to_utf8(path.read_bytes()).decode().splitlines()]
-    except UnicodeDecodeError:
-        raise UsageError(f"{path} is no text file") from None
+        lines = [line.strip() for line in decode_text(path.read_bytes()).splitlines()]
+    except NotUtf8Error as error:
+        raise UsageError(f"{path} is {error}") from None
     assignments = [line for line in lines if line and not line.startswith("#")]
     options = parse_pairs(assignments, flag=str(path))
     return {name.strip(): strip_quotes(value.strip()) for name, value in options.items()}

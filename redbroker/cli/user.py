@@ -14,7 +14,7 @@ from redbroker.admin.names import check_unquoted, parse_user_name
 from redbroker.admin.users import PASSWORD_BYTES_MAX, check_password
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls
-from redbroker.base.text_files import extract_password
+from redbroker.base.text_files import NotUtf8Error, extract_password
 from redbroker.cli.completion import complete_users
 from redbroker.cli.output import print_json, print_result, print_rows
 from redbroker.cli.running import load_cluster_settings
@@ -140,9 +140,9 @@ def read_password(file: Path | None) -> str:
             name = format_path_unless_secret("password_file", file) or "the password file"
             raise UsageError(f"{name} cannot be read: {error.strerror}") from None
     try:
-        password = extract_password(content).decode()
-    except UnicodeDecodeError:
-        raise UsageError("the password is not UTF-8") from None
+        password = extract_password(content)
+    except NotUtf8Error as error:
+        raise UsageError(f"the password is {error}") from None
     check_password(password, len(content))
     if problem := find_password_problem(password):
         print(f"warning: {problem}, and repeat this command with --replace.", file=sys.stderr)

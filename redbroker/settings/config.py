@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from redbroker.base.errors import suggest_similar_name
-from redbroker.base.text_files import clean_env_value, parse_toml, to_utf8
+from redbroker.base.quotes import clean_env_value
+from redbroker.base.text_files import NotUtf8Error, decode_text
 from redbroker.settings import parsers
 from redbroker.settings.cluster_rules import ClusterRules
 from redbroker.settings.fields import Field, collect_fields, field
@@ -467,14 +468,16 @@ def _read_config_file() -> dict[str, Any]:
     file = _normalise_names(_read_variables()).get("config")
     if not file:
         return {}
+    import tomllib  # most processes read no such file
+
     try:
-        values = parse_toml(to_utf8(Path(file).expanduser().read_bytes()).decode())
+        values = tomllib.loads(decode_text(Path(file).expanduser().read_bytes()))
     except FileNotFoundError:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, but there is no such file.") from None
     except OSError as error:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which cannot be read: {error.strerror}.") from None
-    except UnicodeDecodeError:
-        raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is not UTF-8; fix: save it as UTF-8.") from None
+    except NotUtf8Error as error:
+        raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is {error}.") from None
     except (ValueError, RecursionError) as error:
         fix = 'fix: write a line as storage_url = "redis://HOST:PORT", or port = 9092'
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is not valid TOML: {error}; {fix}.") from None

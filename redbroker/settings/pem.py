@@ -1,15 +1,11 @@
-"""Loads the PEM files of settings: certificates and private keys.
-
-Errors name the setting and the cause. Those of OpenSSL do not, and it would ask for the passphrase of a key.
-"""
+"""Loads the PEM files of settings: certificates and private keys. Errors name the setting, and never show a key."""
 
 import ipaddress
 import ssl
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from redbroker.base.text_files import to_utf8
+from redbroker.base.text_files import NotUtf8Error, decode_text
 from redbroker.settings.config import SettingsError
 from redbroker.settings.secret_files import format_path_unless_secret
 
@@ -25,16 +21,14 @@ def create_client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
 
     Raises a `SettingsError` that names `setting` if the file cannot be used.
     """
+    if ca_file is None:
+        return ssl.create_default_context()
     try:
         context = ssl.create_default_context(cafile=ca_file)
-    except (OSError, ssl.SSLError) as error:
-        if ca_file is not None:
-            # This raises a more exact error if it finds the cause. It needs cryptography, which redbroker-sdk lacks.
-            with suppress(ImportError):
-                read_certificates(setting, ca_file)
-        raise SettingsError(f"{setting} cannot be used: {error}.") from None
-    if ca_file is not None:
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    except OSError as error:
+        _require_text_file(setting, ca_file)
+        raise SettingsError(f"{setting} cannot be used: {error}; fix: name a PEM file with certificates.") from None
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 
@@ -48,67 +42,41 @@ def load_certificate_and_key(
     cert_setting = f"{prefix}tls_cert_file"
     key_setting = f"{prefix}tls_key_file"
     try:
-        context.load_cert_chain(cert_file, key_file, password=password)
-    except (OSError, ssl.SSLError) as error:
-        with suppress(ImportError):  # if cryptography is installed, these checks raise a more exact error
-            certificate = read_certificates(cert_setting, cert_file)[0]
-            if key_file:
-                check_key(certificate, key_file, key_setting)
-            else:
-                check_key(certificate, cert_file, cert_setting)
-        raise SettingsError(f"{cert_setting} or {key_setting} cannot be used: {error}.") from None
-
-
-def read_pem_file(setting: str, file: Path) -> bytes:
-    """Return the content of the file of a setting. Raises `SettingsError` if it cannot be read, or is UTF-16."""
-    if "-----BEGIN" in str(file):
-        raise SettingsError(f"{setting} has the content of a file; fix: set it to its name.")
-    try:
-        content = file.read_bytes()
+        context.load_cert_chain(cert_file, key_file, password=password)  # with None, OpenSSL would ask for a password
     except OSError as error:
-        name = format_path_unless_secret(setting, file) or "the file"
-        raise SettingsError(f"{setting}: {name} cannot be read: {error.strerror}.") from None
-    # `to_utf8` only removes the byte order mark from the start of UTF-8. If it changes more, the file is UTF-16.
-    is_utf16 = not content.endswith(to_utf8(content))
-    if is_utf16:
-        raise SettingsError(f"{setting}: {file} is UTF-16, which TLS cannot read; fix: save it as UTF-8.")
-    return content
+        _require_text_file(cert_setting, cert_file)
+        if key_file:
+            _require_text_file(key_setting, key_file)
+        raise SettingsError(
+            f"{cert_setting} or {key_setting} cannot be used: {error}; fix: name PEM files with a certificate and its"
+            " own private key, which is not encrypted."
+        ) from None
 
 
 def read_certificates(setting: str, file: Path) -> list[Certificate]:
     """Return the certificates of a PEM file, at least one. Raises `SettingsError`."""
-    content = read_pem_file(setting, file)
     from cryptography.x509 import load_pem_x509_certificates  # slow, and only needed with TLS
 
     try:
-        return load_pem_x509_certificates(content)
-    except ValueError:
+        return load_pem_x509_certificates(file.read_bytes())
+    except OSError, ValueError:
+        _require_text_file(setting, file)
         raise SettingsError(f"{setting}: {file} has no valid certificate in PEM format.") from None
 
 
-def check_key(certificate: Certificate, file: Path, setting: str) -> None:
-    """Raise `SettingsError` if the file does not contain the private key of the certificate."""
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+def _require_text_file(setting: str, file: Path) -> None:
+    """Raise `SettingsError` if a PEM file that has failed to load cannot be read, or is not UTF-8.
 
-    content = read_pem_file(setting, file)
+    The errors of OpenSSL name neither the file nor its encoding.
+    """
     try:
-        key = load_pem_private_key(content, password=None)
-    except TypeError:  # cryptography raises this if the key needs a password
-        raise SettingsError(
-            f"{setting}: the private key in {file} is encrypted; fix: decrypt it with `openssl pkey`, and let only the"
-            " user of this process read the file."
-        ) from None
-    except ValueError, UnsupportedAlgorithm:
-        raise SettingsError(
-            f"{setting}: {file} has no valid private key in PEM format; fix: name its file with"
-            f" {setting.replace('cert', 'key')}."
-        ) from None
-    if key.public_key() != certificate.public_key():
-        raise SettingsError(
-            f"{setting}: the private key in {file} does not belong to the certificate in"
-            f" {setting.replace('key', 'cert')}."
-        )
+        decode_text(file.read_bytes())
+    except OSError as error:
+        # Any PEM file can have a private key, and some users set its content instead of its path.
+        name = format_path_unless_secret("key_file", file) or "the file"
+        raise SettingsError(f"{setting}: {name} cannot be read: {error.strerror}.") from None
+    except NotUtf8Error:
+        raise SettingsError(f"{setting}: {file} is not UTF-8; fix: save it as UTF-8, in PEM format.") from None
 
 
 def is_valid_for_host(certificate: Certificate, host: str) -> bool:

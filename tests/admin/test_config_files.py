@@ -24,7 +24,7 @@ TOML = 'num.partitions = 12\nauto_create_topics = false\nlisteners = [\n"a",\n]\
 JSON = '{"num.partitions": 12, "auto_create_topics": false, "log.retention.ms": "2m", "listeners": null}'
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("text", [PROPERTIES, ENV, TOML, JSON], ids=["properties", "env", "toml", "json"])
 def test_all_formats_have_the_same_result(tmp_path, text, encoding):
     (tmp_path / "file").write_text(text, encoding, newline="\n" if encoding == "utf-8" else "\r\n")

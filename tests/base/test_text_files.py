@@ -10,9 +10,13 @@ import pytest
 
 from redbroker.admin.config_files import read_file
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.base.text_files import clean_env_value, extract_password, strip_quotes, to_utf8
-from redbroker.broker.http.login_files import parse_password_hashes, parse_token_digests
+from redbroker.base.quotes import clean_env_value
+from redbroker.base.text_files import decode_text, extract_password
+from redbroker.broker.http.login_files import WatchedFile, parse_password_hashes, parse_token_digests
 from redbroker.cli.config import _load_config_file
+from redbroker.cli.mirror import _read_kafka_options
+from redbroker.client.remote.target import read_password
+from redbroker.engine.redis.target import parse_target
 from redbroker.features.schemas.protobuf_files import BLOCKS
 from redbroker.features.schemas.registry import LOGIN
 from redbroker.features.schemas.schema import load_json_text
@@ -21,24 +25,43 @@ from redbroker.settings.config import Settings, SettingsError
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_all_encodings_of_editors_give_the_same(encoding: str) -> None:
-    assert to_utf8("Zürich\r\n".encode(encoding)) == "Zürich\r\n".encode()
+OTHER_ENCODINGS = ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"]
 
 
-@pytest.mark.parametrize("content", [b"", b"\xfc", b"\xff\xfe\x00"])
-def test_other_content_stays_as_it_is(content: bytes) -> None:
-    assert to_utf8(content) == content
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_a_byte_order_mark_is_no_part_of_the_text(encoding: str) -> None:
+    assert decode_text("Zürich\r\n".encode(encoding)) == "Zürich\r\n"
+
+
+@pytest.mark.parametrize(
+    "content", [*("canary-ü".encode(name) for name in OTHER_ENCODINGS), "canary".encode("utf-16-le")]
+)
+def test_each_reader_names_another_encoding_and_shows_no_content(
+    content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(content)
+    redis = parse_target(Settings(storage_url="redis://127.0.0.1", storage_password_file=file))
+    monkeypatch.setenv("REDBROKER_CONFIG", str(file))
+    readers: list[Callable[[], object]] = [
+        Settings.load,
+        redis.access.read_password,
+        lambda: read_file(file),
+        lambda: read_password(file),
+        lambda: _read_kafka_options(file),
+        lambda: load_json_text(file, "Avro"),
+        lambda: WatchedFile(file, "http_tokens_file", parse_token_digests),
+        lambda: WatchedFile(file, "http_users_file", parse_password_hashes),
+    ]
+    for read in readers:
+        with pytest.raises(Exception, match="is not UTF-8; fix: save it as UTF-8") as raised:
+            read()
+        assert "canary" not in str(raised.value).replace(str(file), "")
 
 
 @pytest.mark.parametrize("end", [b"", b"\n", b"\r\n", b"\n\n", b"\r\n   \r\n"])
 def test_a_password_ends_with_its_line(end: bytes) -> None:
-    assert extract_password(b" p q " + end) == b" p q "
-
-
-def test_quotes_around_a_value_do_not_belong_to_it() -> None:
-    assert [strip_quotes(each) for each in ("'a'", '"a b"', '""')] == ["a", "a b", ""]
-    assert [strip_quotes(each) for each in ("'a", '"', "a'b'")] == ["'a", '"', "a'b'"]
+    assert extract_password(b" p q " + end) == " p q "
 
 
 SIZE = 100_000

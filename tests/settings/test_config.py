@@ -77,9 +77,8 @@ def test_a_file_that_is_not_toml_is_rejected(file: Path, content: bytes, reason:
     assert "; fix: " in error()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_of_a_windows_editor_is_read(monkeypatch: pytest.MonkeyPatch, file: Path, encoding: str) -> None:
-    file.write_bytes('port = 9093\r\nrack = "München"\r\n'.encode(encoding))
+def test_a_file_of_a_windows_editor_is_read(monkeypatch: pytest.MonkeyPatch, file: Path) -> None:
+    file.write_bytes('port = 9093\r\nrack = "München"\r\n'.encode("utf-8-sig"))
     monkeypatch.setenv("REDBROKER_CONFIG", f'"{file}"\r')
     assert (Settings.load().port, Settings.load().rack) == (9093, "München")
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from redbroker.settings.config import Settings, SettingsError
-from redbroker.settings.pem import read_pem_file
+from redbroker.settings.pem import read_certificates
 from redbroker.settings.secret_files import SECRET_FILE_SUFFIXES, format_path_unless_secret
 from tests.support.command import command
 
@@ -29,7 +29,7 @@ def test_neither_workers_nor_commands_repeat_it(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setenv("REDBROKER_HTTP_TOKENS_FILE", "canary-3f2a")
     messages.append(command("worker", "--port", "0", "--http-port", "0", *storage).err)
     with pytest.raises(SettingsError) as raised:
-        read_pem_file("tls_key_file", Path("canary-3f2a"))
+        read_certificates("tls_key_file", Path("canary-3f2a"))
     for message in (*messages, str(raised.value)):
         assert "cannot be read: No such file" in message
         assert "canary" not in message

@@ -4,12 +4,12 @@ A group without a dead-letter topic stops at a value that it cannot decode. So s
 """
 
 import base64
+import codecs
 import re
 from typing import TYPE_CHECKING
 
 from redbroker.admin.dead_letters.value_formats import JSON_START, ValueFormat, find_json_error, is_text
 from redbroker.base.errors import UsageError
-from redbroker.base.text_files import to_utf8
 from redbroker.wire.schema_ids import ID_MAGIC
 
 if TYPE_CHECKING:
@@ -85,8 +85,8 @@ def _is_utf8(content: bytes) -> bool:
 
 
 def remove_editor_marks(content: bytes) -> bytes:
-    """Return a text file as UTF-8, without the byte order mark, and without one line end at the end."""
-    return re.sub(rb"\r?\n\Z", b"", to_utf8(content))
+    """Return the content of a text file without the byte order mark, and without one line end at the end."""
+    return re.sub(rb"\r?\n\Z", b"", content.removeprefix(codecs.BOM_UTF8))
 
 
 def _require_utf8(text: bytes) -> None:
@@ -95,6 +95,8 @@ def _require_utf8(text: bytes) -> None:
     except UnicodeDecodeError as error:
         line = text.count(b"\n", 0, error.start) + 1
         raise UnreadableValueError(f"The value is not UTF-8, in line {line}. Save it with that encoding.") from None
+    if b"\0" in text:
+        raise UnreadableValueError("The value is not UTF-8: it has zero bytes, like UTF-16. Save it as UTF-8.")
 
 
 def _require_json(text: bytes) -> None:
@@ -118,7 +120,7 @@ async def _encode_with_schema(
             await schemas.load([record])
             if schemas.decode(record, "value"):
                 return value
-        reason = schemas.problem or "Give it as JSON instead."
+        reason = schemas.problem or "Give it as JSON instead, in UTF-8."
         raise UnreadableValueError(f"The value cannot be decoded with a schema of the registry. {reason}")
     _require_json(text)
     try:

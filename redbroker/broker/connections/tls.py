@@ -17,7 +17,7 @@ import anyio
 from redbroker.base.files import FileChanges
 from redbroker.base.periodic import repeat
 from redbroker.settings.config import SettingsError
-from redbroker.settings.pem import check_key, is_valid_for_host, read_certificates
+from redbroker.settings.pem import is_valid_for_host, load_certificate_and_key, read_certificates
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
@@ -91,8 +91,6 @@ class Certificates:
         worker_certificate = certificates[0]
         check_dates(worker_certificate, self._cert_file)
         check_order(certificates, self._cert_file)
-        key_setting = "tls_key_file" if self._key_file != self._cert_file else "tls_cert_file"
-        check_key(worker_certificate, self._key_file, key_setting)
         if self._ca_file is not None:
             read_certificates("tls_client_ca_file", self._ca_file)
         for listener in self._listeners:
@@ -117,13 +115,12 @@ class Certificates:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_ciphers(CIPHERS)
         context.options |= ssl.OP_NO_RENEGOTIATION
-        try:
-            context.load_cert_chain(self._cert_file, self._key_file, password="")
-            if client_auth != "none":
-                context.load_verify_locations(self._ca_file)
-        except (OSError, ssl.SSLError) as error:
-            raise SettingsError(f"{self._cert_file} or {self._key_file} cannot be used: {error}.") from None
+        load_certificate_and_key(context, prefix="", cert_file=self._cert_file, key_file=self._key_file)
         if client_auth != "none":
+            try:
+                context.load_verify_locations(self._ca_file)
+            except OSError as error:
+                raise SettingsError(f"tls_client_ca_file cannot be used: {error}.") from None
             context.verify_mode = VERIFY_MODES[client_auth]
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust every certificate in the file, as Java does
             context.options |= ssl.OP_NO_TICKET  # a resumed session would skip the check of the client certificate

@@ -9,7 +9,7 @@ from pathlib import Path
 import bcrypt
 
 from redbroker.base.files import FileChanges
-from redbroker.base.text_files import to_utf8
+from redbroker.base.text_files import NotUtf8Error, decode_text
 from redbroker.settings.config import SettingsError
 from redbroker.settings.secret_files import format_path_unless_secret
 
@@ -83,8 +83,9 @@ def parse_token_digests(content: bytes) -> list[bytes]:
 
 
 def _split_lines(content: bytes) -> list[tuple[int, bytes]]:
-    """Return the stripped lines with their numbers, without empty lines and comments."""
-    lines = [line.strip() for line in to_utf8(content).splitlines()]
+    """Return the stripped lines with their numbers, without empty lines and comments. Raises `NotUtf8Error`."""
+    utf8 = decode_text(content).encode()  # requests have their credentials as bytes
+    lines = [line.strip() for line in utf8.splitlines()]
     return [(line_number, line) for line_number, line in enumerate(lines, 1) if line and not line.startswith(b"#")]
 
 
@@ -122,6 +123,8 @@ class WatchedFile[T]:
                 return self._parse(file.read(FILE_BYTES_MAX))
         except OSError as error:
             reason = f"it cannot be read: {error.strerror}."
+        except NotUtf8Error as error:
+            reason = f"it is {error}."
         except ValueError as error:
             reason = str(error)
         file_name = format_path_unless_secret(self._setting, self._path)  # empty if the path looks like a secret

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.base.text_files import extract_password
+from redbroker.base.text_files import NotUtf8Error, extract_password
 from redbroker.settings.config import Settings, SettingsError
 from redbroker.settings.secret_files import format_path_unless_secret
 from redbroker.wire.frame import CLIENT_ID
@@ -185,11 +185,11 @@ def read_password(file: Path) -> str:
     try:
         with file.open("rb") as opened:
             content = opened.read(PASSWORD_BYTES_MAX + 1)
-        password = extract_password(content).decode()
+        password = extract_password(content)
     except OSError as error:  # do not show its path: a user may have passed the password instead of a file name
         raise UsageError(f"{name} cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise UsageError(f"{name} is not UTF-8") from None
+    except NotUtf8Error as error:
+        raise UsageError(f"{name} is {error}") from None
     if not password or len(content) > PASSWORD_BYTES_MAX or "\n" in password:
         raise UsageError(f"{name} must have one line with the password")
     return password

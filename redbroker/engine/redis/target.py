@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import unquote
 
-from redbroker.base.text_files import extract_password
+from redbroker.base.text_files import NotUtf8Error, extract_password
 from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 from redbroker.engine.redis.credentials import Credentials, Login
 from redbroker.engine.redis.local_password import password_for
@@ -93,12 +93,14 @@ class Access:
         try:
             with self.password_file.open("rb") as file:
                 password = extract_password(file.read(PASSWORD_BYTES_MAX))
+        except NotUtf8Error as error:
+            raise build_url_error(f"The file of {self.setting} is {error}.") from None
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else "its name is wrong"
             raise build_url_error(f"The file of {self.setting} cannot be read: {reason}.") from None
         if not password:
             raise build_url_error(f"The file of {self.setting} is empty.")
-        return password
+        return password.encode()
 
 
 @dataclass(frozen=True, slots=True)

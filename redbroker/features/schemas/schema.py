@@ -1,13 +1,12 @@
 """What the three formats have in common."""
 
-import io
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
-from redbroker.base.text_files import to_utf8
+from redbroker.base.text_files import NotUtf8Error, decode_text
 from redbroker.features.schemas.registry import WriterSchema, import_client_library
 
 Reader = Callable[[bytes], Any]
@@ -93,13 +92,15 @@ def load_json_text(schema: object, class_name: str) -> str | None:
         return None
     try:
         if isinstance(schema, Path):
-            content = to_utf8(schema.read_bytes())
-            text = io.TextIOWrapper(io.BytesIO(content), "utf-8").read()  # line ends become those of Unix
+            text = decode_text(schema.read_bytes())
+            text = text.replace("\r\n", "\n").replace("\r", "\n")  # the same schema on each system
         elif isinstance(schema, str):
             text = schema.removeprefix("\ufeff")  # `read_text` keeps the byte order mark
         else:
             text = json.dumps(schema)
         json.loads(text)  # only to check it
+    except NotUtf8Error as error:
+        raise ValueError(f"The schema in {schema} is {error}.") from None
     except (TypeError, ValueError, RecursionError) as error:
         raise ValueError(
             f"The schema is not JSON: {error}. Fix: pass {class_name}(…) the text, a dict, or the Path of a file."

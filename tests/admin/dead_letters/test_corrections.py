@@ -176,11 +176,13 @@ def test_json_with_the_key_base64_is_sent_as_it_is(shop: Shop, way: str) -> None
 
 
 @pytest.mark.parametrize("name", ["json", "text", "avro"])
-def test_a_file_can_be_saved_by_any_editor(shop: Shop, name: str) -> None:
+def test_a_file_can_have_the_marks_of_editors_but_no_other_encoding(shop: Shop, name: str) -> None:
     form = FORMATS[name]
     text = form.correction.decode()
-    files = [f"{text}\n".encode(), f"\ufeff{text}\r\n".encode(), f"{text}\r\n".encode("utf-16")]
+    files = [f"{text}\n".encode(), f"\ufeff{text}\r\n".encode()]
     with shop.run(form):
+        for encoding in ("utf-16", "utf-16-le", "utf-16-be"):
+            assert "UTF-8" in shop.send_with_command(f"{text}\r\n".encode(encoding))
         for content in files:
             assert shop.send_with_command(content) == ""
         shop.expect(*[form.fixed] * len(files))

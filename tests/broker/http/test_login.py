@@ -90,7 +90,7 @@ async def test_only_the_right_password_opens_the_metrics(users: Path) -> None:
 
 async def test_every_token_of_the_file_is_valid(tmp_path: Path) -> None:
     file = tmp_path / "tokens"
-    file.write_text(f"Bearer {TOKEN}new # Loki\n# the old one\n'{TOKEN}'\nfour words of text\n", "utf-16")
+    file.write_text(f"Bearer {TOKEN}new # Loki\n# the old one\n'{TOKEN}'\nfour words of text\n", "utf-8-sig")
     async with serving_raw(http_port=0, http_tokens_file=file) as server:
         assert await get(server, authorization=f"Bearer {TOKEN}") == 200
         assert await get(server, authorization=f"bearer {TOKEN}new") == 200

@@ -49,7 +49,7 @@ async def test_new_certificates_are_used_without_a_restart(tmp_path: Path, caplo
             cert.write_text("not a certificate")
             server.command("CLIENT", "KILL", "TYPE", "normal")
             assert await storage.call(b"k", "GET", "k") == b"1", "the last certificate stays in use"
-            assert f"storage_tls_cert_file: {cert} has no valid certificate in PEM format" in caplog.text
+            assert "storage_tls_cert_file or storage_tls_key_file cannot be used" in caplog.text
 
 
 async def test_a_missing_client_certificate_is_named_if_redis_rejects_it_before_the_login(
