@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from redbroker.base.late_module import LateModule, import_now
 
 __all__ = [
-    "delayed_trace",
     "job_progress",
     "job_resending",
     "job_trace",
@@ -17,27 +16,21 @@ __all__ = [
     "queue_changes",
     "queue_index",
     "schema_names",
-    "schema_values",
     "stream_backlog",
     "stream_overviews",
-    "stream_resending",
-    "tier_failures",
     "tier_findings",
     "voter_problems",
 ]
 
 if TYPE_CHECKING:
-    from redbroker.features.jobs.admin import delayed_trace, queue_changes, queue_index
     from redbroker.features.jobs.admin import progress as job_progress
+    from redbroker.features.jobs.admin import queue_changes, queue_index
     from redbroker.features.jobs.admin import resending as job_resending
     from redbroker.features.jobs.admin import trace as job_trace
     from redbroker.features.quorum import problems as voter_problems
-    from redbroker.features.schemas.admin import schema_values
     from redbroker.features.schemas.admin import type_names as schema_names
     from redbroker.features.streams.admin import backlog as stream_backlog
     from redbroker.features.streams.admin import overviews as stream_overviews
-    from redbroker.features.streams.admin import resending as stream_resending
-    from redbroker.features.tier import failures as tier_failures
     from redbroker.features.tier.admin import findings as tier_findings
 else:
     # Jobs: reports and changes of queues, jobs among dead letters, and jobs in a trace.
@@ -46,17 +39,13 @@ else:
     job_resending = LateModule("redbroker.features.jobs.admin.resending")
     job_progress = LateModule("redbroker.features.jobs.admin.progress")
     job_trace = LateModule("redbroker.features.jobs.admin.trace")
-    delayed_trace = LateModule("redbroker.features.jobs.admin.delayed_trace")
     # Streams: applications in views of the whole cluster, what waits in them, and their dead letters.
     stream_overviews = LateModule("redbroker.features.streams.admin.overviews")
     stream_backlog = LateModule("redbroker.features.streams.admin.backlog")
-    stream_resending = LateModule("redbroker.features.streams.admin.resending")
     # Schemas: corrected values of dead letters, and the types of skipped events.
-    schema_values = LateModule("redbroker.features.schemas.admin.schema_values")
     schema_names = LateModule("redbroker.features.schemas.admin.type_names")
     # Tiered storage: the doctor's findings, and whether an empty Redis was recovered.
     tier_findings = LateModule("redbroker.features.tier.admin.findings")
-    tier_failures = LateModule("redbroker.features.tier.failures")
     # Voters: their health in the list of problems.
     voter_problems = LateModule("redbroker.features.quorum.problems")
 
@@ -68,8 +57,8 @@ def preload_voters() -> None:
 
 def preload_all() -> None:
     """Import the parts of all features, for a process that shows them while other tasks wait with a timeout."""
-    import_now(queue_index, queue_changes, job_resending, job_progress, job_trace, delayed_trace)
-    import_now(stream_overviews, stream_backlog, stream_resending)
-    import_now(schema_values, schema_names)
-    import_now(tier_findings, tier_failures)
+    import_now(queue_index, queue_changes, job_resending, job_progress, job_trace)
+    import_now(stream_overviews, stream_backlog)
+    import_now(schema_names)
+    import_now(tier_findings)
     preload_voters()

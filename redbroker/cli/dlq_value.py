@@ -28,10 +28,10 @@ def load_correction(
     settings: Settings, topic_name: str, position: tuple[int, int], file: Path, *, is_checked: bool
 ) -> bytes:
     """Return the value in a file, encoded for the dead letter at `position`. `UsageError` if it would be unreadable."""
-    from redbroker.admin.dead_letters.corrections import UnreadableValueError, encode_correction
     from redbroker.admin.dead_letters.letters import read_dead_letters, resolve_span
-    from redbroker.admin.dead_letters.value_formats import find_value_format, is_text
+    from redbroker.features.schemas.admin.corrections import UnreadableValueError, encode_correction
     from redbroker.features.schemas.admin.schema_values import SchemaValues
+    from redbroker.features.schemas.admin.value_formats import find_value_format, is_text
 
     content = _read_file(file)
     schemas = SchemaValues(settings)

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.admin import wiring
+from redbroker.admin.dead_letters.failed_parts import extract_failed_part
 from redbroker.admin.dead_letters.lease import hold_lease
 from redbroker.admin.dead_letters.letters import (
     DeadLetter,
@@ -444,7 +445,7 @@ def add_for_all_groups(positions: list[Position], step: ResendStep) -> None:
 
 def _prepare_copy(step: ResendStep, corrected: bytes | None) -> _Copy:
     """Return the record that a step sends, without its siblings."""
-    part = _extract_failed_part(step.dead_letter) if corrected is None else step.dead_letter
+    part = extract_failed_part(step.dead_letter) if corrected is None else step.dead_letter
     record = _build_copy(part, corrected)
     is_rerun = step.route is not None and step.route.topic != step.route.source
     return _Copy(
@@ -473,12 +474,6 @@ def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:
     return record._replace(headers=headers)
 
 
-def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
-    """Return what must be sent for a dead letter: itself, or the part of it that has failed in a stream application."""
-    is_part = dict(dead_letter.record.headers).get(RESUME_HEADERS[0])
-    return wiring.stream_resending.extract_failed_part(dead_letter) if is_part else dead_letter
-
-
 def _find_obstacle(dead_letter: DeadLetter, selection: Selection) -> str:
     """Return why a selected dead letter is not sent, or an empty string if it is.
 
@@ -486,7 +481,7 @@ def _find_obstacle(dead_letter: DeadLetter, selection: Selection) -> str:
     asked for exactly this one.
     """
     if selection.corrected is None:
-        dead_letter = _extract_failed_part(dead_letter)
+        dead_letter = extract_failed_part(dead_letter)
     record = dead_letter.record
     origin = dead_letter.history.topic
     cause = dead_letter.get_failure_header("cause")

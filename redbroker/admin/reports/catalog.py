@@ -54,6 +54,8 @@ TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
 ALL_TOPICS_DELAYED_EVENTS: Report[DelayedMatches] = Report("topics.delayed_events")
 """The delayed events that contain one of the option `needles`."""
+ALL_QUEUES_DELAYED: Report[DelayedMatches] = Report("queues.delayed")
+"""The jobs beside the log that contain one of the option `needles`. A trace reads it, and the feature builds it."""
 
 # Where the type of these allows None, it means that the group does not exist.
 GROUP_DEAD_LETTERS: Report[list[DeadLetterRow]] = Report("group.dead_letters")

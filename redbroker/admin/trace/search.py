@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING
 
-from redbroker.admin import wiring
 from redbroker.admin.trace.cursor import FOUND_MAX, TOPIC_ID_CHARS, PartitionCursor, decode_cursor, encode_cursor
+from redbroker.admin.trace.delayed_jobs import list_job_topics
 from redbroker.admin.trace.key_partitions import list_key_partitions
 from redbroker.admin.trace.partition_search import FOUND_BYTES_MAX, PartitionSearch, Window
 from redbroker.admin.trace.query import FoundRecord, Matcher, Query
@@ -202,7 +202,7 @@ class Search:
     async def _load_job_topics(self) -> None:
         """Let the matcher know which topics belong to queues. If that fails, it becomes a fault."""
         try:
-            self._matcher = Matcher(self.query, await wiring.delayed_trace.list_job_topics(self._cluster))
+            self._matcher = Matcher(self.query, await list_job_topics(self._cluster))
         except KafkaError as error:
             if not self.query.in_values:
                 self._faults.append(f"The arguments of jobs are not searched: {error.message}")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin import wiring
 from redbroker.admin.trace.delayed import find_delayed_events
+from redbroker.admin.trace.delayed_jobs import find_delayed_jobs
 from redbroker.admin.trace.evidence import NO_MEMBERS, Evidence, load_evidence
 from redbroker.admin.trace.lines import Line, Timeline
 from redbroker.admin.trace.outcomes import (
@@ -46,7 +47,7 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         if found.topic in topics
     ]
     try:
-        delayed = await wiring.delayed_trace.find_delayed_copies(cluster, search.query, search.progress.ends, may_read)
+        delayed = await find_delayed_jobs(cluster, search.query, search.progress.ends, may_read)
         events = await find_delayed_events(cluster, search.query, search.progress.ends, may_read)
         appended_events = [copy for copy in events.copies if copy.position.offset >= 0]
         evidence = await load_evidence(cluster, copies + delayed.copies + appended_events, may_read, with_backlogs=True)

@@ -3,13 +3,13 @@
 import base64
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin.dead_letters.corrections import UnreadableValueError, encode_correction
-from redbroker.admin.dead_letters.value_formats import ValueFormat, find_value_format, is_text
 from redbroker.base.errors import UsageError
 from redbroker.console.context import SCHEMAS_S, get_console
 from redbroker.console.pages.produce import parse_bytes
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
+from redbroker.features.schemas.admin.corrections import UnreadableValueError, encode_correction
+from redbroker.features.schemas.admin.value_formats import ValueFormat, find_value_format, is_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

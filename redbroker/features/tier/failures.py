@@ -55,9 +55,3 @@ async def load_url_and_failures(storage: Storage, keys: MetaKeys) -> tuple[str, 
             if failure.at_ms > since_ms:
                 recent_failures[node_id] = failure
     return fields.get(b"url", b"").decode(), recent_failures
-
-
-async def was_recovered(storage: Storage, keys: MetaKeys) -> bool:
-    """Return whether `redbroker tier recover` has ended since Redis was last empty."""
-    mark: bytes | None = await storage.call(keys.tier, "HGET", keys.tier, "recovery")
-    return mark is not None and mark.isdigit()

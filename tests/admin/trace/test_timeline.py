@@ -21,7 +21,7 @@ from redbroker.admin.trace.search import Budget, open_search
 from redbroker.admin.trace.timeline import HIDDEN_TOPICS_NOTE, build_timeline
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.engine.groups.offsets import Commit
-from redbroker.features.jobs.admin import queue_catalog, queues
+from redbroker.features.jobs.admin import queues
 from redbroker.settings.config import Settings
 from tests.admin.trace.tracing import trace
 from tests.support.secure_servers import PASSWORDS
@@ -316,7 +316,7 @@ async def test_a_wrong_option_of_a_report_is_refused(connection: Connection, opt
     with pytest.raises(UsageError, match="the option records"):
         await cluster.load_report(catalog.ALL_GROUPS_PROGRESS, records=option)
     with pytest.raises(UsageError, match="the option needles"):
-        await cluster.load_report(queue_catalog.ALL_QUEUES_DELAYED, needles=option)
+        await cluster.load_report(catalog.ALL_QUEUES_DELAYED, needles=option)
 
 
 def test_a_kafka_login_gets_states_within_its_permissions(tmp_path: Path) -> None:

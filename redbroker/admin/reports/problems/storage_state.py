@@ -286,6 +286,11 @@ async def _load_emptying(engine: Engine) -> tuple[bool, int | None]:
     emptied_ms = await engine.log.losses.read_emptied_ms()
     if emptied_ms is None and not engine.workers.saw_loss():
         return False, None
-    return not await wiring.tier_failures.was_recovered(
-        engine.storage, MetaKeys(engine.settings.key_prefix)
-    ), emptied_ms
+    return not await _was_recovered(engine), emptied_ms
+
+
+async def _was_recovered(engine: Engine) -> bool:
+    """Return whether `redbroker tier recover` has ended since Redis was last empty. It then stores the time."""
+    key = MetaKeys(engine.settings.key_prefix).tier
+    ended_ms: bytes | None = await engine.storage.call(key, "HGET", key, "recovery")
+    return ended_ms is not None and ended_ms.isdigit()

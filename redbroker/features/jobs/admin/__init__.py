@@ -3,6 +3,6 @@
 queues.py, queue_removal.py               check the permissions, and plan a change; queue_changes.py makes it in Redis
 queue_catalog.py, queue_index.py          the name and the builder of each report in the modules *_reports.py
 resending.py                              jobs among dead letters
-progress.py, trace.py, delayed_trace.py   jobs in a trace
+progress.py, trace.py                     jobs in a trace
 metrics.py                                what a worker exports about queues
 """

@@ -20,5 +20,3 @@ QUEUE_DELAYED: Report[DelayedMatches] = Report("queue.delayed")
 QUEUE_SET: Report[SetPage | None] = Report("queue.set")
 """A job set with a page of its members. It takes the options `id` and `after`."""
 ALL_QUEUES: Report[list[QueueRow]] = Report("queues")
-ALL_QUEUES_DELAYED: Report[DelayedMatches] = Report("queues.delayed")
-"""The jobs beside the log that contain one of the option `needles`."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from redbroker.admin.reports import catalog
 from redbroker.admin.reports.index import Builder, bind
 from redbroker.features.jobs.admin import delayed_reports, queue_catalog, queue_reports, set_reports
 
@@ -12,6 +13,6 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         bind(queue_catalog.QUEUE_DELAYED, delayed_reports.list_delayed_jobs),
         bind(queue_catalog.QUEUE_SET, set_reports.load_set),
         bind(queue_catalog.ALL_QUEUES, queue_reports.load_all_rows),
-        bind(queue_catalog.ALL_QUEUES_DELAYED, delayed_reports.find_delayed_jobs),
+        bind(catalog.ALL_QUEUES_DELAYED, delayed_reports.find_delayed_jobs),
     ]
 )

@@ -2,5 +2,5 @@
 
 applications.py, reports.py, reset.py   the description of one application, its state, and its reset
 overviews.py, backlog.py                its part in views of the whole cluster, and in a trace
-resending.py, duplicates.py             its dead letters
+duplicates.py                           its dead letters
 """

@@ -21,9 +21,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.hidden_headers import HIDDEN_HEADERS
 from redbroker.base.resent_header import CORRECTED_HEADER, RESENT_HEADER
 from redbroker.base.types import format_record_position
-from redbroker.features.streams.state.hidden_headers import HIDDEN_HEADERS
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.hidden_headers import remove_hidden_headers
 from redbroker.features.streams.advice.functions import NO_ON_TIMER, TIMER_IN_1970
 from redbroker.features.streams.run.functions import copy_if_mutable, treat_cancel_as_failure
 from redbroker.features.streams.run.operator import Operator
-from redbroker.features.streams.state.hidden_headers import remove_hidden_headers
 from redbroker.features.streams.state.records import Records
 
 if TYPE_CHECKING:

@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.hidden_headers import remove_hidden_headers
 from redbroker.client.values.any_value import mark_plain_text
 from redbroker.client.values.serdes import SchemaSerde
 from redbroker.client.values.windowed_key import WindowedSerde, extract_inner_key
 from redbroker.engine.metadata.topic import check_name
 from redbroker.features.streams.advice.key_forms import EqualKeysCheck
 from redbroker.features.streams.run.operator import Operator
-from redbroker.features.streams.state.hidden_headers import remove_hidden_headers
 from redbroker.features.streams.state.stream_time import add_time_headers
 from redbroker.features.streams.storage.stored_task import StateError
 

@@ -12,9 +12,9 @@ import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.hidden_headers import ROW
 from redbroker.client.values.serdes import Serde
 from redbroker.features.streams.run.operator import Operator
-from redbroker.features.streams.state.hidden_headers import ROW
 from redbroker.features.streams.state.records import Records
 from redbroker.features.streams.state.stores.store import TIME
 

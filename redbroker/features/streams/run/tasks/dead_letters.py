@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from pydantic_core import to_json
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.hidden_headers import HIDDEN_HEADERS, ORIGIN, remove_hidden_headers
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, RESUME_PARTITION_HEADER, ROW_STAYS_IN_TOTAL
 from redbroker.base.types import ConsumerRecord
 from redbroker.client.values.any_value import decode_value
@@ -24,7 +25,6 @@ from redbroker.engine.log.log import Read
 from redbroker.features.streams.run.context import TaskContext
 from redbroker.features.streams.run.failures import Failures
 from redbroker.features.streams.run.operators.table_aggregate import Change
-from redbroker.features.streams.state.hidden_headers import HIDDEN_HEADERS, ORIGIN, remove_hidden_headers
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:

@@ -24,8 +24,8 @@ from itertools import chain, groupby, islice, repeat
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
+from redbroker.base.hidden_headers import read_sent_ms
 from redbroker.features.streams.run.time_spans import read_time_ms
-from redbroker.features.streams.state.hidden_headers import read_sent_ms
 from redbroker.features.streams.state.reference_data import RowLimit
 
 if TYPE_CHECKING:

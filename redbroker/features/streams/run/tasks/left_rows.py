@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.features.streams.state.hidden_headers import ROW
+from redbroker.base.hidden_headers import ROW
 from redbroker.features.streams.state.stores.view import TimedValue, View
 
 if TYPE_CHECKING:

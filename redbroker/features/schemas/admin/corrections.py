@@ -8,12 +8,12 @@ import codecs
 import re
 from typing import TYPE_CHECKING
 
-from redbroker.admin.dead_letters.value_formats import JSON_START, ValueFormat, find_json_error, is_text
 from redbroker.base.errors import UsageError
+from redbroker.features.schemas.admin.value_formats import JSON_START, ValueFormat, find_json_error, is_text
 from redbroker.wire.schema_ids import ID_MAGIC
 
 if TYPE_CHECKING:
-    from redbroker.admin.wiring import schema_values
+    from redbroker.features.schemas.admin.schema_values import SchemaFrame, SchemaValues
     from redbroker.wire.records import Record
 
 SHOWN_BYTES = re.compile(rb'\s*\{\s*"base64"\s*:\s*"(?![^"]*_)((?:[\w+/]{4})*+(?:[\w+/]{2}==|[\w+/]{3}=)?)"\s*\}\s*')
@@ -25,7 +25,7 @@ class UnreadableValueError(UsageError):
 
 
 async def encode_correction(
-    schemas: schema_values.SchemaValues,
+    schemas: SchemaValues,
     original: Record,
     value_format: ValueFormat,
     content: bytes,
@@ -106,7 +106,7 @@ def _require_json(text: bytes) -> None:
 
 
 async def _encode_with_schema(
-    schemas: schema_values.SchemaValues, original: Record, frame: schema_values.SchemaFrame, content: bytes, text: bytes
+    schemas: SchemaValues, original: Record, frame: SchemaFrame, content: bytes, text: bytes
 ) -> bytes:
     """Return `content` if it is encoded already. Otherwise encode `text`, which is the same content as a text."""
     if frame.is_in_header:  # so no magic byte marks an encoded value

@@ -1,7 +1,7 @@
-"""Headers that RedBroker adds to records within an app, and hides from the functions and topics of the app."""
+"""Headers of the records in the internal topics of a stream application. Its functions and other topics get none."""
 
+from redbroker.base.resent_header import Headers
 from redbroker.base.types import ConsumerRecord
-from redbroker.features.streams.state.records import Headers
 
 ORIGIN = "rb-origin"
 """The header that says where a record was first read: topic, partition, offset and timestamp."""

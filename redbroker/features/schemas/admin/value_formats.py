@@ -14,10 +14,10 @@ from pydantic_core import from_json
 
 from redbroker.admin.dead_letters.letters import DeadLetter, resolve_newest_span
 from redbroker.admin.records.reader import Reader
-from redbroker.admin.wiring import schema_values
 from redbroker.base.errors import KafkaError
 from redbroker.base.text_files import CONTROL_BYTES
 from redbroker.base.value_limits import check_json
+from redbroker.features.schemas.admin.schema_values import SchemaFrame, SchemaValues
 from redbroker.wire.schema_ids import DataWithHeaderId, read_id_prefix
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class ValueFormat(NamedTuple):
     """The format that a corrected value must have."""
 
     kind: Kind
-    frame: schema_values.SchemaFrame | None = None
+    frame: SchemaFrame | None = None
     """The schema, if `kind` is `schema`."""
     may_have_schema: bool = False
     """Whether the values seem to have a schema that could not be loaded."""
@@ -56,7 +56,7 @@ class ValueFormat(NamedTuple):
 
 async def find_value_format(
     cluster: Cluster,
-    schemas: schema_values.SchemaValues,
+    schemas: SchemaValues,
     dead_letter: DeadLetter,
     may_read: Callable[[str], bool],
     within_s: float | None = None,
@@ -78,7 +78,7 @@ async def find_value_format(
 
 async def _find_topic_format(
     cluster: Cluster,
-    schemas: schema_values.SchemaValues,
+    schemas: SchemaValues,
     dead_letter: DeadLetter,
     decoding_error: str,
     may_read: Callable[[str], bool],
@@ -93,13 +93,13 @@ async def _find_topic_format(
     header = bytes(dict(original.headers).get(ID_HEADER) or b"")
     header_id = read_id_prefix(DataWithHeaderId(header))
     if header_id and schemas.is_on and not registry_problem:  # the correction keeps this header
-        return ValueFormat("schema", schema_values.SchemaFrame(header_id, header[len(header_id) :], is_in_header=True))
+        return ValueFormat("schema", SchemaFrame(header_id, header[len(header_id) :], is_in_header=True))
     own_frame = schemas.find_frame(original)
     if own_frame and not decoding_error:
         return ValueFormat("schema", own_frame)
     own_kind = "schema" if own_frame else _classify(original.value, counts_scalars=bool(decoding_error))
 
-    frames = Counter[schema_values.SchemaFrame]()
+    frames = Counter[SchemaFrame]()
     votes = Counter[Kind]()
     if own_kind and not decoding_error:
         votes[own_kind] += 1  # it comes first, so it wins a tie
