@@ -6,7 +6,7 @@ from pathlib import Path
 
 from docs import commands, monitoring, sdk_reference, sdk_settings
 from docs.docstrings import page
-from redbroker.broker.api.__main__ import format_api_index, format_api_tables
+from docs.protocol import format_api_index, format_api_tables
 from redbroker.features.streams.plan import changes
 from redbroker.settings.config import Settings
 from redbroker.settings.kafka_configs.tables import RULES

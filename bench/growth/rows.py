@@ -17,6 +17,7 @@ from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import Delivery, ShareReader
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, ShareRules
 from redbroker.features.jobs.storage.job_sets import SetMember
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.wire.records import Record, build_batch
 from tests.support import tiered
@@ -245,7 +246,7 @@ def build_member() -> SetMember:
 
 async def add_set_members(stage: Stage) -> None:
     await begin(stage)
-    job_sets = stage.engine.job_sets
+    job_sets = stage.engine.part(JobParts).job_sets
     topic = stage.topic()
     set_id = await job_sets.open(topic, new_id(), b"", final="finish", creator="", unique="", keep_ms=DAY_MS)
     for part in parts(stage.size):
@@ -255,7 +256,7 @@ async def add_set_members(stage: Stage) -> None:
 
 async def add_and_end_member(stage: Stage) -> None:
     """Make all calls of a set for one more member."""
-    job_sets = stage.engine.job_sets
+    job_sets = stage.engine.part(JobParts).job_sets
     job_set = stage.topic(), stage.kept["set"]
     member = build_member()
     numbers = await job_sets.add(*job_set, [member])

@@ -31,6 +31,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.broker.quotas import EXCHANGE_S
 from redbroker.broker.server import serving
 from redbroker.broker.shared_settings import hash_shared_settings
+from redbroker.cli.wiring import BROKER_EXTENSIONS
 from redbroker.engine import Engine
 from redbroker.engine.groups.maintenance import REFRESH_S
 from redbroker.engine.groups.offsets import Commit
@@ -86,7 +87,7 @@ class Simulation:
 
     async def worker(self) -> None:
         """Measure a worker."""
-        async with open_engine(self._settings) as engine, serving(engine, self._settings) as server:
+        async with open_engine(self._settings) as engine, serving(engine, self._settings, BROKER_EXTENSIONS) as server:
             async with self._step("start, first round of retention", engine):
                 await asyncio.gather(engine.janitor.trim(), asyncio.sleep(SETTLE_S))
             await self._idle("idle worker, per second", engine)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.late_module import LateModule, import_now
 
 __all__ = [
+    "job_apis",
     "job_progress",
     "job_resending",
     "job_trace",
@@ -23,6 +24,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from redbroker.features.jobs import apis as job_apis
     from redbroker.features.jobs.admin import progress as job_progress
     from redbroker.features.jobs.admin import queue_changes, queue_index
     from redbroker.features.jobs.admin import resending as job_resending
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from redbroker.features.tier.admin import findings as tier_findings
 else:
     # Jobs: reports and changes of queues, jobs among dead letters, and jobs in a trace.
+    job_apis = LateModule("redbroker.features.jobs.apis")
     queue_index = LateModule("redbroker.features.jobs.admin.queue_index")
     queue_changes = LateModule("redbroker.features.jobs.admin.queue_changes")
     job_resending = LateModule("redbroker.features.jobs.admin.resending")

@@ -32,7 +32,7 @@ from redbroker.app.values.encoding import Encoding
 from redbroker.app.wiring.connection import Connection
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
-from redbroker.client.connection import configure_client, preload_storage
+from redbroker.client.connection import configure_client
 from redbroker.client.keywords import AppSettings
 from redbroker.client.types import Sent
 from redbroker.settings.config import SettingsError
@@ -313,7 +313,7 @@ class RedBroker(StreamSources):
             expires=expires,
             answers=answers,
         )
-        preload_storage(self.connection.settings)  # again, because the connection was created before any queue
+        jobs.preload_queue_stores(self.connection.settings.storage_url)
         return queue
 
     def job(self, id: str) -> jobs.SentJob[Any]:

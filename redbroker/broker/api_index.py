@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 
 class Entry(NamedTuple):
-    """A module in `redbroker/broker/api/` or of `wiring.JOB_APIS`, and the versions that ApiVersions advertises."""
+    """A module in `redbroker/broker/api/`, and the versions that ApiVersions advertises."""
 
     module: str
     low: int
@@ -79,12 +79,8 @@ INDEX: Mapping[int, Entry] = {
     21058: Entry("report", 0, 0),
     21059: Entry("mark_resent", 0, 0),
     21060: Entry("abort_transaction", 0, 0),
-    21061: Entry("change_queue", 0, 0),
-    21062: Entry("call_queues", 0, 0),
-    21063: Entry("lock_jobs", 0, 0),
     21064: Entry("mark_dismissed", 0, 0),
     21065: Entry("store_rename", 0, 0),
-    21066: Entry("wait_for_result", 0, 0),
     21067: Entry("store_activity", 0, 0),
     21068: Entry("check_presence", 0, 0),
     21069: Entry("continue_group", 0, 0),

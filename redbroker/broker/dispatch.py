@@ -9,13 +9,15 @@ This module does not know sockets. `connection.py` is responsible for order, con
 
 import asyncio
 import logging
+from collections.abc import Mapping
 from time import perf_counter
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import APIS, Api, Codec, ErrorFields, find_api
+from redbroker.broker.api import APIS, Api, Codec, ErrorFields, find_api, import_api
 from redbroker.broker.authorizer import CLUSTER_NAME
-from redbroker.broker.logins.login import AUTHENTICATE_KEY, Login
+from redbroker.broker.extensions import FeatureApi
+from redbroker.broker.logins.login import Login
 from redbroker.broker.old_clients import reject_old_client
 from redbroker.broker.request_context import Broker, RequestContext
 from redbroker.broker.session import CloseConnection, Session
@@ -107,7 +109,9 @@ class Request:
         self.throttle_ms = 0  # the worker stops reading from the client for this time after the response
 
 
-def read_request(frame: Buffer, control_bytes_max: int = CONTROL_BYTES_MAX) -> Request:
+def read_request(
+    frame: Buffer, feature_apis: Mapping[int, FeatureApi], control_bytes_max: int = CONTROL_BYTES_MAX
+) -> Request:
     """Decode a request from its frame, which lacks the size field. Raise `CloseConnection` if it cannot be answered.
 
     Only requests that carry records may be larger than `control_bytes_max`. Other requests are expensive to decode:
@@ -117,7 +121,7 @@ def read_request(frame: Buffer, control_bytes_max: int = CONTROL_BYTES_MAX) -> R
     """
     try:
         key, version, correlation_id = peek_request_header(frame)
-        api = APIS.get(key) or find_api(key)
+        api = APIS.get(key) or find_api(key, feature_apis)
         if api is None:
             raise CloseConnection("unknown_api", f"API key {key} (version {version}) is unknown")
         if not api.low <= version <= api.high:
@@ -141,8 +145,7 @@ def read_bare_token(frame: Buffer) -> Request:
     So both forms of a login have the same checks, delays and metrics. The response is a bare token, too. That cannot
     carry an error, so a failure closes the connection without a response, as in Kafka.
     """
-    api = find_api(AUTHENTICATE_KEY)
-    assert api is not None
+    api = import_api("sasl_authenticate")
     body = api.Request(auth_bytes=frame)
     request = Request(api, api.get_codec(0), version=0, correlation_id=0, client_id=None, body=body)
     request.is_bare_token = True

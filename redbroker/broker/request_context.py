@@ -31,6 +31,7 @@ from redbroker.metrics import Metrics
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
+    from redbroker.broker.extensions import BrokerExtensions
     from redbroker.broker.logins.client_certificates import ClientCertificates
     from redbroker.broker.state.fetch_sessions import FetchContext, FetchSessions
     from redbroker.engine import Engine
@@ -67,6 +68,7 @@ class Broker:
         "draining",
         "encoded_topics",
         "engine",
+        "extensions",
         "failed_log",
         "fetch_sessions",
         "followers",
@@ -84,10 +86,16 @@ class Broker:
     )
 
     def __init__(
-        self, engine: Engine, settings: Settings, fetch_sessions: FetchSessions, authorizer: Authorizer
+        self,
+        engine: Engine,
+        settings: Settings,
+        extensions: BrokerExtensions,
+        fetch_sessions: FetchSessions,
+        authorizer: Authorizer,
     ) -> None:
         self.engine = engine
         self.settings = settings
+        self.extensions = extensions
         self.fetch_sessions = fetch_sessions
         self.share_sessions = ShareSessions(engine, settings.share_sessions_max)
         self.authorizer = authorizer

@@ -44,6 +44,7 @@ from redbroker.security.listeners import Listener, load_checked_listeners, make_
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
+    from redbroker.broker.extensions import BrokerExtensions
     from redbroker.broker.http.server import HttpServer
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
@@ -67,14 +68,16 @@ class Server:
     decides the worker's node id.
     """
 
-    def __init__(self, engine: Engine, settings: Settings, console: ASGIApp | None = None) -> None:
+    def __init__(
+        self, engine: Engine, settings: Settings, extensions: BrokerExtensions, console: ASGIApp | None = None
+    ) -> None:
         self.engine = engine
         self._console = console
         self.settings = settings
         self.listeners = load_checked_listeners(settings)
         self._has_logins = any(listener.requires_login for listener in self.listeners)
         fetch_sessions = FetchSessions(settings.fetch_sessions_max)
-        self.broker = Broker(engine, settings, fetch_sessions, create_authorizer(engine, settings))
+        self.broker = Broker(engine, settings, extensions, fetch_sessions, create_authorizer(engine, settings))
         self.metrics = self.broker.metrics
         self.exporter = Exporter(self.broker)
         self.connections: set[ClientConnection] = set()
@@ -134,7 +137,7 @@ class Server:
             await wait_for_storage(self.settings, self.engine.security.load)
             open_tier = functools.partial(self.engine.maintaining.open_tier, self.settings.tier_url)
             await wait_for_storage(self.settings, open_tier)
-            self.exporter.preload()
+            self.broker.extensions.preload_metrics(self.engine)
             if self._has_logins:
                 await self.broker.logins.start()
             await self._listen()
@@ -427,9 +430,11 @@ def _get_bound_port(socket_server: asyncio.Server) -> int:
 
 
 @contextlib.asynccontextmanager
-async def serving(engine: Engine, settings: Settings, console: ASGIApp | None = None) -> AsyncIterator[Server]:
+async def serving(
+    engine: Engine, settings: Settings, extensions: BrokerExtensions, console: ASGIApp | None = None
+) -> AsyncIterator[Server]:
     """Run a server during the `async with` block. It drains at the end."""
-    server = Server(engine, settings, console)
+    server = Server(engine, settings, extensions, console)
     # Not a task group, because that would wrap exceptions of the block in an ExceptionGroup.
     running = asyncio.create_task(server.run())
     ready = asyncio.create_task(server.ready.wait())

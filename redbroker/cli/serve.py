@@ -22,6 +22,7 @@ from redbroker.base.units import format_count
 from redbroker.broker.server import Server
 from redbroker.cli.running import load_redis_settings
 from redbroker.cli.tuning import tune
+from redbroker.cli.wiring import BROKER_EXTENSIONS
 from redbroker.console.hosting.hosting import host_behind_http_port, host_on_own_port
 from redbroker.engine import Engine
 from redbroker.engine.startup import preload, preload_reading, wait_for_storage
@@ -71,7 +72,7 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                     console, proxy = host_behind_http_port(settings, may_change=may_change)
                 elif dev and needs_no_login(settings):
                     console, console_address = host_on_own_port(settings, may_change=may_change)
-            server = Server(engine, settings, proxy)
+            server = Server(engine, settings, BROKER_EXTENSIONS, proxy)
             signals.server = server
             try:
                 async with anyio.create_task_group() as tasks:

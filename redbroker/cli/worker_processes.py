@@ -28,10 +28,11 @@ from typing import TYPE_CHECKING
 
 from redbroker.base import logs
 from redbroker.base.children import RestartBackoff, describe_exit
-from redbroker.broker.api import load_apis, load_core_apis
+from redbroker.broker.api import load_core_apis
 from redbroker.cli import require_expected_error
 from redbroker.cli.running import run
 from redbroker.cli.serve import preload_worker, print_ready, serve
+from redbroker.cli.wiring import preload_jobs
 from redbroker.cli.worker_ports import build_worker_settings
 from redbroker.security.listeners import load_checked_listeners
 
@@ -209,7 +210,7 @@ def run_workers(settings: Settings) -> None:
     workers = WorkerSupervisor(settings)
     load_core_apis()
     with suppress(ModuleNotFoundError):  # the core also runs without features
-        load_apis()  # or each worker would pause to import pydantic at the first request for a job
+        preload_jobs()  # or each worker would pause to import pydantic at the first request for a job
     preload_worker(settings)
     with suppress(ImportError):
         import uvloop  # noqa: F401  imported before the fork, too

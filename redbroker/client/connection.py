@@ -66,7 +66,7 @@ class Connection:
             _, self.settings = build_configs(ConnectionConfig, storage, mapping=None, keywords=settings)
         self.client_id = settings.get("client_id", ClientConfig.model_fields["client_id"].default)
         # Import now: later, slow imports would count against the time that a send waits for the connection.
-        preload_storage(self.settings)
+        _preload_storage(self.settings)
         self._context: contextlib.AbstractAsyncContextManager[ClientEngine] | None = None
         self._engine: ClientEngine | None = None
         self._wait_for_owner: Callable[[], Awaitable[None]] | None = None  # set by an app that is still connecting
@@ -149,8 +149,8 @@ class Connection:
                 await context.__aexit__(error_type, error, traceback)
 
 
-def preload_storage(settings: Settings) -> None:
-    """Import what a connection needs, also for the features that this process has imported so far."""
+def _preload_storage(settings: Settings) -> None:
+    """Import what a connection needs. A feature imports its own parts when it is declared."""
     if is_kafka(settings.storage_url):
         from redbroker.client.remote.engine import preload_apis
 

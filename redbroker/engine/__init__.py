@@ -40,7 +40,7 @@ from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.base.troubles import Troubles
 from redbroker.engine.keys import SecurityKeys
 from redbroker.engine.lifetime import Lifetime
-from redbroker.engine.wiring import import_job_parts, import_limits
+from redbroker.engine.wiring import import_job_parts
 
 if TYPE_CHECKING:
     from redbroker.engine.audit.changes import Changes
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     from redbroker.engine.transactions.abandoned import Abandoned
     from redbroker.engine.transactions.transactions import Transactions
     from redbroker.engine.transactions.writes import TransactionalWrites
-    from redbroker.engine.wiring import JobParts, JobSets, Limits, Results, Schedules, WorkerTier
+    from redbroker.engine.wiring import Schedules, WorkerTier
     from redbroker.settings.config import Settings
 
 __all__ = ["Engine"]
@@ -295,29 +295,9 @@ class Engine:
     # --- features, which are imported at their first use ------------------------------------------------------------
 
     @cached_property
-    def jobs(self) -> JobParts:
-        """The parts for queues."""
-        return import_job_parts()(self)
-
-    @cached_property
-    def results(self) -> Results:
-        """The states and results of jobs."""
-        return self.jobs.results
-
-    @cached_property
-    def limits(self) -> Limits:
-        """The limits of queues, and the jobs that wait for them."""
-        return import_limits()(self.shares, self.log, self.expiry.track_expiry)
-
-    @cached_property
-    def job_sets(self) -> JobSets:
-        """The sets of jobs."""
-        return self.jobs.job_sets
-
-    @cached_property
     def schedules(self) -> Schedules:
         """The schedules of queues."""
-        return self.jobs.schedules
+        return self.part(import_job_parts()).schedules
 
     @cached_property
     def tier(self) -> WorkerTier:

@@ -38,8 +38,6 @@ def preload(settings: Settings) -> None:
         import_module("redbroker.engine.redis.embedded")
     if "+voters://" in settings.storage_url:
         wiring.import_voters()
-    if wiring.uses_jobs():
-        wiring.import_job_parts()
     # These two are needed to resolve host names.
     import_module("encodings.idna")
     with contextlib.suppress(RuntimeError):  # the main thread has ended
@@ -50,10 +48,6 @@ def preload_reading() -> None:
     """Import the other roles, for the same reason as `preload`. A process that reads may have to maintain, too."""
     import_late("redbroker.engine.roles.reading")
     import_late("redbroker.engine.roles.maintaining")
-    if wiring.uses_jobs():
-        wiring.import_limits()
-        wiring.import_cancelled_jobs()
-        wiring.import_finished_jobs()
 
 
 async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:

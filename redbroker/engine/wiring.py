@@ -7,7 +7,6 @@
 Other files of the engine take the few types of features that their annotations need from here.
 """
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,14 +15,12 @@ from redbroker.base.late_module import IMPORT_LOCK
 if TYPE_CHECKING:
     from redbroker.features.jobs.storage.cancelled_jobs import CancelledJobs
     from redbroker.features.jobs.storage.finished import FinishedJobs as FinishedJobs
-    from redbroker.features.jobs.storage.job_sets import JobSets as JobSets
-    from redbroker.features.jobs.storage.limits import Limits as Limits
     from redbroker.features.jobs.storage.parts import JobParts as JobParts
-    from redbroker.features.jobs.storage.results import Results as Results
     from redbroker.features.jobs.storage.schedules import Schedules as Schedules
     from redbroker.features.quorum.redis.voters import Voters
     from redbroker.features.quorum.rules.report import QuorumReport as QuorumReport
     from redbroker.features.quorum.rules.state import QuorumState as QuorumState
+    from redbroker.features.quorum.rules.state import Shard as Shard
     from redbroker.features.tier.relay import RelayedTier as RelayedTier
     from redbroker.features.tier.retention import TieredRetention as TieredRetention
     from redbroker.features.tier.tier import WorkerTier as WorkerTier
@@ -38,25 +35,12 @@ FEATURE_LUA_FOLDERS = (
 """The scripts of features. The engine must know all: a hosted Redis gets one library of functions for all processes."""
 
 
-def uses_jobs() -> bool:
-    """Return whether this process has imported a part of jobs. Then it preloads the other parts that it may need."""
-    return "redbroker.features.jobs" in sys.modules
-
-
 def import_job_parts() -> type[JobParts]:
     """Return the class of what an engine has for queues."""
     with IMPORT_LOCK:
         from redbroker.features.jobs.storage.parts import JobParts
 
     return JobParts
-
-
-def import_limits() -> type[Limits]:
-    """Return the class with the limits of queues. A mere sender does not need it."""
-    with IMPORT_LOCK:
-        from redbroker.features.jobs.storage.limits import Limits
-
-    return Limits
 
 
 def import_cancelled_jobs() -> type[CancelledJobs]:

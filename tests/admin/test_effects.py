@@ -19,6 +19,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.features.jobs.admin import queue_catalog
 from redbroker.features.jobs.admin.queue_removal import delete_queue, empty_queue
 from redbroker.features.jobs.storage.changes import QueueChanges
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.command import command
 from tests.support.console import Site, allow, as_alice, running_console
@@ -137,7 +138,9 @@ async def drain(connection: Connection, names: list[str]) -> tuple[dict[str, lis
             for job in (f"{name}:0:2", *(each.id for each in await engine.delayed.list_waiting(topic, 0, 10))):
                 await changes.run_now(job)
         await idle(connection, names, "waiting", "running", "retrying", "delayed")
-        return ran, {name for name in names if await engine.schedules.load_all(engine.topics.all()[name])}
+        return ran, {
+            name for name in names if await engine.part(JobParts).schedules.load_all(engine.topics.all()[name])
+        }
 
 
 def recorder(ran: list[str]) -> Any:

@@ -10,6 +10,7 @@ from redbroker.engine.rules.classic_group import Leave, LeaveGroup
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from redbroker.engine.shares.delayed import new_id
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.schedules import Schedule
 from redbroker.settings.config import Settings
 from tests.engine.shares.members import Member as ShareMember
@@ -46,7 +47,7 @@ class Usage:
         await self.producer.begin()
         await self.producer.write(self.orders)
         schedule = Schedule("every 1 h", 1 << 41, a_batch())
-        assert await engine.schedules.store(self.jobs, "report", schedule)
+        assert await engine.part(JobParts).schedules.store(self.jobs, "report", schedule)
         await engine.delayed.add(self.jobs, 0, "workers", a_batch(b"7"), 1, id=new_id(), unique="one")
         self.worker = ShareMember(engine, self.jobs)
         assert await self.worker.next()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker.app.wiring.engine import open_engine
-from redbroker.broker.api import load_apis
+from redbroker.cli.wiring import load_apis
 from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.quorum import Quorum

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from docs.protocol import format_api_tables
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import APIS, Api, load_apis, parse_version_range
-from redbroker.broker.api.__main__ import format_api_tables
+from redbroker.broker.api import APIS, Api, parse_version_range
+from redbroker.cli.wiring import load_apis
 from tests.support.kafka_jars import jars, tool
 from tests.support.requests import VALUES, error_codes, filled
 from tests.support.tools import fetched

@@ -20,7 +20,6 @@ from redbroker.broker.api import (
     offset_delete,
 )
 from redbroker.broker.audit import CLIENT_LINES_MAX, LINES_MAX, Audit, Event
-from redbroker.broker.server import serving
 from redbroker.broker.session import Session
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
@@ -32,6 +31,7 @@ from redbroker.security.acls import AclBinding, Operation, PatternType, Permissi
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
 from redbroker.settings.config import Settings
 from tests.support.failures import paused
+from tests.support.kafka_port import serving
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, only
 

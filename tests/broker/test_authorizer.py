@@ -22,7 +22,6 @@ from redbroker.broker.api import (
     find_coordinator,
     init_producer_id,
     list_groups,
-    load_apis,
     metadata,
     offset_commit,
     share_fetch,
@@ -41,6 +40,7 @@ from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.requests.config_resources import AUTHORIZER
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
+from redbroker.cli.wiring import load_apis
 from redbroker.engine.log.log import Append
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from redbroker.engine.rules.streams_groups.heartbeat import StreamsHeartbeat
@@ -350,7 +350,7 @@ async def test_a_client_without_a_right_cannot_repeat_its_requests_at_once(secur
     Topic, Partition = (offset_commit.API.request.struct(f"topics{path}") for path in ("", ".partitions"))
     for group in ("g", "other"):
         fields = {"group_id": group, "topics": [Topic(name="orders", partitions=[Partition(0)])]}
-        request = read_request(request_frame(offset_commit.API, 8, 1, **fields))
+        request = read_request(request_frame(offset_commit.API, 8, 1, **fields), feature_apis={})
         await respond(request, secured.broker, secured.session)
         assert request.throttle_ms > 0
 

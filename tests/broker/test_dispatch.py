@@ -8,11 +8,13 @@ from typing import Any, cast
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import APIS, load_apis
+from redbroker.broker.api import APIS
 from redbroker.broker.dispatch import JOIN_BYTES, encode_response, join_small_segments, read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection, Session
+from redbroker.cli.wiring import load_apis
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import create_server
 from tests.support.raw import (
     BARE_KEY,
     BROKEN_KEY,
@@ -33,11 +35,11 @@ def server(stage: Stage) -> Iterator[Server]:
     """A server without sockets, with the APIs that tests control."""
     load_apis()
     with staged_apis(stage):
-        yield Server(cast("Any", RawEngine()), Settings())
+        yield create_server(cast("Any", RawEngine()), Settings())
 
 
 async def ask(server: Server, frame: bytes) -> bytes | None:
-    segments = await respond(read_request(frame[4:]), server.broker, Session("somewhere"))
+    segments = await respond(read_request(frame[4:], feature_apis={}), server.broker, Session("somewhere"))
     return None if segments is None else b"".join(segments)
 
 
@@ -94,14 +96,14 @@ async def test_an_error_without_response_closes_the_connection(server: Server) -
 async def test_a_truncated_request_is_malformed(server: Server, cut: int) -> None:
     frame = request(ECHO_KEY, 5)[4:]
     with pytest.raises(CloseConnection, match="malformed"):
-        read_request(frame[: len(frame) - 1 - cut])
+        read_request(frame[: len(frame) - 1 - cut], feature_apis={})
 
 
 async def test_the_message_contains_the_unknown_api_or_version(server: Server) -> None:
     with pytest.raises(CloseConnection, match="API key 4711"):
-        read_request(request(4711, 5)[4:])
+        read_request(request(4711, 5)[4:], feature_apis={})
     with pytest.raises(CloseConnection, match="Echo version 3 is not supported"):
-        read_request(request(ECHO_KEY, 5, version=3)[4:])
+        read_request(request(ECHO_KEY, 5, version=3)[4:], feature_apis={})
 
 
 async def test_requests_are_counted_by_api_and_error(server: Server, stage: Stage) -> None:
@@ -116,7 +118,9 @@ async def test_requests_are_counted_by_api_and_error(server: Server, stage: Stag
 
 async def test_a_large_field_is_not_copied(server: Server) -> None:
     data = bytes(JOIN_BYTES)
-    segments = encode_response(read_request(request(LARGE_KEY, 5)[4:]), APIS[LARGE_KEY].Response(data=data))
+    segments = encode_response(
+        read_request(request(LARGE_KEY, 5)[4:], feature_apis={}), APIS[LARGE_KEY].Response(data=data)
+    )
     assert segments is not None
     assert any(segment is data for segment in segments)
     assert b"".join(segments)[:4] == struct.pack(">i", len(b"".join(segments)) - 4)

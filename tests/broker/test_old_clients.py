@@ -7,8 +7,9 @@ import uuid
 import pytest
 
 from redbroker.base.errors import ErrorCode
-from redbroker.broker.api import APIS, api_versions, fetch, load_apis, produce
+from redbroker.broker.api import APIS, api_versions, fetch, produce
 from redbroker.broker.server import Server
+from redbroker.cli.wiring import load_apis
 from tests.support.raw import connected, framed, serving_raw
 from tests.support.requests import VALUES, error_codes, filled
 from tests.support.worker import DirectWorker

@@ -10,6 +10,7 @@ from redbroker.broker.authorizer import Operation
 from redbroker.broker.session import Session
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from redbroker.engine.shares.delayed import new_id
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.wire.primitives import NULL_UUID
 from redbroker.wire.records import Record, build_batch
 from redbroker.wire.schema import Struct
@@ -161,7 +162,7 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     calls = [{"call": "cancel_unique", "queue": "orders", "topic_id": topic.id, "arguments": b'{"unique": "u"}'}]
     assert await alice("CallQueues", calls=calls) == "cancel job orders u"
     assert not await alice("CallQueues", calls=calls), "it is cancelled already"
-    await engine.results.note(job_id, queue="orders")
+    await engine.part(JobParts).results.note(job_id, queue="orders")
     arguments = {"number": 0, "id": job_id, "offset": -1, "unique": "", "keep_ms": 1_000}
     calls = [{"call": "cancel", "queue": "orders", "arguments": orjson.dumps(arguments)}]
     assert await alice("CallQueues", calls=calls) == f"cancel job orders {job_id}"

@@ -12,8 +12,9 @@ import pytest
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import create_server, serving
 from tests.support.raw import (
     API_VERSIONS,
     DELAYED_KEY,
@@ -36,7 +37,7 @@ def anyio_backend(either_loop: Any) -> Any:
 
 
 def not_listening(**settings: Any) -> Server:
-    return Server(cast("Any", RawEngine()), Settings(**settings))
+    return create_server(cast("Any", RawEngine()), Settings(**settings))
 
 
 async def test_a_ready_worker_is_registered_with_its_address() -> None:
@@ -208,7 +209,7 @@ async def test_a_worker_answers_only_after_it_has_registered() -> None:
         await stored.wait()
 
     engine.workers.register = register
-    server = Server(engine, Settings(port=port))
+    server = create_server(engine, Settings(port=port))
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(server.run)
         await waiting.wait()

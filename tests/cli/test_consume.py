@@ -15,7 +15,6 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.records.reader import Reader
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.server import serving
 from redbroker.cli import grep
 from redbroker.cli.consume import build_json_formatter, build_text_formatter
 from redbroker.engine.log.log import Append
@@ -23,6 +22,7 @@ from redbroker.features.tier.bucket import Bucket, MissingObject
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import REDBROKER, command, failure, own_process
+from tests.support.kafka_port import serving
 from tests.support.servers import Server
 from tests.support.tiered import copied_topic, tiered_engine
 

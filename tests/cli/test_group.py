@@ -14,8 +14,8 @@ import pytest
 
 from redbroker import Connection
 from redbroker.app.wiring.engine import open_engine
-from redbroker.broker.api import load_apis
 from redbroker.cli.group_view import describe_changes, format_headline
+from redbroker.cli.wiring import load_apis
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Append

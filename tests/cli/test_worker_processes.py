@@ -132,9 +132,10 @@ def test_the_parent_imports_all_apis_before_it_forks(tmp_path: Path) -> None:
 import sys
 from redbroker.broker.api import APIS
 from redbroker.broker.api_index import INDEX
+from redbroker.cli.wiring import JOB_APIS
 from redbroker.cli.worker_processes import WorkerSupervisor, run_workers
 from redbroker.settings.config import Settings
-WorkerSupervisor.run = lambda self: print(*(entry.module for key, entry in INDEX.items() if key not in APIS))
+WorkerSupervisor.run = lambda self: print(*(key for key in [*INDEX, *JOB_APIS] if key not in APIS))
 run_workers(Settings(storage_url=sys.argv[1], workers=2))
 """
     command = [sys.executable, "-c", program, f"embedded:{tmp_path}"]

@@ -19,6 +19,7 @@ from redbroker.engine.redis import connection as connections
 from redbroker.engine.redis import subscriber
 from redbroker.engine.redis.routing import masters
 from redbroker.engine.shares.delayed import new_id
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.schedules import Schedule
 from tests.support.clusters import a_cluster, a_master, a_sentinel, in_step
 from tests.support.moving_address import MovingAddress
@@ -57,20 +58,22 @@ class Sender:
         await self.engine.delayed.add(self.topic, 0, "orders", bytes(70), 0, delay_ms=60_000, id=new_id())
 
     async def schedule(self) -> None:
-        await self.engine.schedules.store(self.topic, "daily", Schedule("1h", 2**42, bytes(70)))
+        await self.engine.part(JobParts).schedules.store(self.topic, "daily", Schedule("1h", 2**42, bytes(70)))
 
     async def open_set(self) -> None:
-        await self.engine.job_sets.open(self.topic, new_id(), bytes(70), final="f", creator="", unique="", keep_ms=1)
+        await self.engine.part(JobParts).job_sets.open(
+            self.topic, new_id(), bytes(70), final="f", creator="", unique="", keep_ms=1
+        )
 
     async def transact(self) -> None:
         async with self.producer.transaction() as transaction:
             transaction.send("orders", b"tea")
 
     async def register_job(self) -> None:
-        await self.engine.results.register(new_id(), "orders", b"{}", 0, topic="orders")
+        await self.engine.part(JobParts).results.register(new_id(), "orders", b"{}", 0, topic="orders")
 
     async def delete_schedule(self) -> None:
-        await self.engine.schedules.delete(self.topic, "daily", id=new_id())
+        await self.engine.part(JobParts).schedules.delete(self.topic, "daily", id=new_id())
 
     async def create_topic(self) -> None:
         await self.engine.topics.create("invoices", 1)
@@ -288,7 +291,7 @@ async def test_a_process_that_waits_administers_or_reads_is_not_idle(
             await asyncio.sleep(2 * idleness.AWAKE_S)
             return not sender.is_idle
 
-        waiting = asyncio.create_task(sender.engine.results.wait(new_id(), 60))
+        waiting = asyncio.create_task(sender.engine.part(JobParts).results.wait(new_id(), 60))
         assert await stays_awake()
         waiting.cancel()
         await until(lambda: sender.is_idle)

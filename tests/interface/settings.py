@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from redbroker.app.config import AppConfig, SubscriptionConfig
-from redbroker.broker.api import APIS, load_apis
+from redbroker.broker.api import APIS
+from redbroker.cli.wiring import load_apis
 from redbroker.client.config import STORAGE_SETTINGS
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig

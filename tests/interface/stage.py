@@ -15,10 +15,10 @@ from prometheus_client import CollectorRegistry
 from redbroker import Context, RedBroker, Retry
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.server import Server as Worker
-from redbroker.broker.server import serving
 from redbroker.settings.config import Settings
 from tests.support.apps import instance_of
 from tests.support.certificates import Authority
+from tests.support.kafka_port import serving
 from tests.support.quorum import a_quorum
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy, put, write_snapshot

@@ -19,11 +19,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from redbroker.broker.api import APIS, Api, load_apis
+from redbroker.broker.api import APIS, Api
 from redbroker.broker.connections.frames import FIRST_BYTES
 from redbroker.broker.dispatch import read_request
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection
+from redbroker.cli.wiring import load_apis
 from redbroker.wire import schema
 from tests.support import repetitions
 from tests.support.raw import API_VERSIONS, ECHO_KEY, Stage, connected, framed, request, serving_raw
@@ -107,7 +108,7 @@ def decodes_or_rejects(frame: bytes) -> None:
     """Decode a frame. Fail on other exceptions, if it takes long, or if it needs much memory."""
     began_s = time.thread_time()
     with contextlib.suppress(CloseConnection):
-        read_request(frame)
+        read_request(frame, feature_apis={})
     assert time.thread_time() - began_s < 1
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import scramp
 
 from redbroker.base.errors import ErrorCode
-from redbroker.broker.api import load_apis
+from redbroker.cli.wiring import load_apis
 from tests.support.worker import response_of
 
 TRIGGER = {

@@ -11,11 +11,12 @@ from typing import Any
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import Api, sasl_authenticate, sasl_handshake
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.engine import Engine
 from redbroker.security.scram import ITERATIONS_MIN, Mechanism, derive, from_salted_password
 from redbroker.security.users import make_user_field
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import serving
 from tests.support.raw import Client, connected, framed
 from tests.support.worker import request_frame, response_of
 

@@ -8,7 +8,7 @@ import orjson
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.session import Session
 from redbroker.engine.metadata.topic import Topic
-from redbroker.features.jobs.requests import call_queues, lock_jobs, wait_for_result
+from redbroker.features.jobs.apis import CALL_QUEUES, LOCK_JOBS, WAIT_FOR_RESULT
 from redbroker.features.jobs.storage.call_format import get_call_format
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.permissions import Permission
@@ -70,8 +70,8 @@ ARGUMENTS = {
     "token": ID,
     "outcome": "succeeded",
 }
-Call = call_queues.API.request.struct("calls")
-Partition = lock_jobs.API.request.struct("partitions")
+Call = CALL_QUEUES.request.struct("calls")
+Partition = LOCK_JOBS.request.struct("partitions")
 
 
 class Team:
@@ -113,7 +113,7 @@ class Team:
             known["after"] = 0
         usual = {key: each for key, each in known.items() if key in get_call_format(call).types}
         arguments = orjson.dumps(usual | given, default=lambda each: base64.urlsafe_b64encode(each).decode())
-        response = await self.worker.send(call_queues.API, 0, calls=[Call(queue, call, topic.id, arguments, data)])
+        response = await self.worker.send(CALL_QUEUES, 0, calls=[Call(queue, call, topic.id, arguments, data)])
         result = only(response, "results")
         self.throttle_ms = response.throttle_time_ms
         return ErrorCode(result.error_code) if result.error_code else orjson.loads(result.json)
@@ -131,9 +131,9 @@ class Team:
             "max_bytes": 1 << 20,
             "partitions": [Partition(self.topic.id, 0)],
         }
-        return await self.worker.send(lock_jobs.API, 0, **usual | given)
+        return await self.worker.send(LOCK_JOBS, 0, **usual | given)
 
     async def wait_for_result(self, **given: Any) -> Any:
         """The response."""
         usual = {"queue": self.topic.name, "job_id": ID, "max_wait_ms": 20_000}
-        return await self.worker.send(wait_for_result.API, 0, **usual | given)
+        return await self.worker.send(WAIT_FOR_RESULT, 0, **usual | given)

@@ -21,11 +21,12 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, api
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.metadata.features import Levels, common_levels
 from redbroker.metrics import RedisStats
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import serving
 
 NUMBER = "number i64"
 FREE_PORT: dict[str, Any] = {"port": 0}

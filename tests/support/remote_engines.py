@@ -14,19 +14,21 @@ from redbroker import Connection
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
-from redbroker.broker.api import load_apis
 from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.broker.state.connection_state import ConnectionState
+from redbroker.cli.wiring import load_apis
 from redbroker.client.remote.brokers import Brokers
 from redbroker.client.remote.channel import Channel, CopyingProtocol
 from redbroker.client.remote.engine import RemoteEngine
 from redbroker.client.remote.target import Target
 from redbroker.engine.lifetime import Lifetime
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.settings.config import DEFAULTS, Settings
 from tests.support import apache_kafka
 from tests.support.certificates import Authority
+from tests.support.kafka_port import create_server
 from tests.support.servers import free_port
 from tests.support.tokens import Issuer
 from tests.support.tools import fetched
@@ -91,7 +93,7 @@ class Loopback:
         state = ConnectionState()
         try:
             while True:
-                request = read_request((await self._frames.get())[4:])
+                request = read_request((await self._frames.get())[4:], self._server.broker.extensions.apis)
                 CopyingProtocol(self.channel).data_received(
                     b"".join(await respond(request, self._server.broker, session, state))
                 )
@@ -107,12 +109,13 @@ async def through_worker(settings: Settings, client_id: str) -> AsyncIterator[Re
         lifetime.at_end(tasks.stop)
         await engine.workers.register("127.0.0.1", port)
         target = Target.from_url(Settings(storage_url=f"kafka://127.0.0.1:{port}"), client_id)
-        target = target._replace(tls=partial(Loopback, Server(engine, settings), tasks))  # for `connected`
+        target = target._replace(tls=partial(Loopback, create_server(engine, settings), tasks))  # for `connected`
         async with RemoteEngine.open(settings, Brokers(target, only_one=True)) as remote:
             for own, whole in [(remote, engine), *((getattr(remote, name), getattr(engine, name)) for name in PARTS)]:
                 own.__class__ = type("Lent", (type(own),), {"__getattr__": staticmethod(partial(getattr, whole))})
             for name in ("create", "delete", "grow"):
                 setattr(remote.topics, name, partial(_known_at_once, remote, getattr(engine.topics, name)))
+            remote._parts[JobParts] = engine.part(JobParts)
             yield remote
 
 

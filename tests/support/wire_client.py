@@ -5,7 +5,8 @@ import itertools
 import ssl
 from typing import Any
 
-from redbroker.broker.api import Api, load_apis
+from redbroker.broker.api import Api
+from redbroker.cli.wiring import load_apis
 from redbroker.wire.schema import Struct
 from tests.support.worker import request_frame, response_of
 

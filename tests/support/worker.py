@@ -9,7 +9,6 @@ from typing import Any
 
 from redbroker.broker.api import Api
 from redbroker.broker.dispatch import read_request, respond
-from redbroker.broker.server import Server
 from redbroker.broker.session import Session
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.engine import Engine
@@ -17,6 +16,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.settings.config import Settings
 from redbroker.wire import schema
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
+from tests.support.kafka_port import create_server
 
 
 class DirectWorker:
@@ -28,7 +28,7 @@ class DirectWorker:
     def __init__(self, engine: Engine, settings: Settings) -> None:
         self.engine = engine
         self.settings = settings
-        self.broker = Server(engine, settings).broker
+        self.broker = create_server(engine, settings).broker
         engine.lifetime.at_end(self.broker.bookkeeping.stop)  # no server runs that would cancel it
         self.connection = ConnectionState()
         self.session = Session("127.0.0.1")
@@ -38,7 +38,9 @@ class DirectWorker:
     async def send(self, api: Api, version: int, **fields: Any) -> Any:
         """Return the decoded response to one request, or None if the client expects none."""
         number = next(self._correlation_ids)
-        request = read_request(request_frame(api, version, number, self.client_id, **fields))
+        request = read_request(
+            request_frame(api, version, number, self.client_id, **fields), self.broker.extensions.apis
+        )
         segments = await respond(request, self.broker, self.session, self.connection)
         if segments is None:
             return None

@@ -34,7 +34,7 @@ class LostResponse(LateRequests):
             while not writer.is_closing():
                 size = await reader.readexactly(4)
                 frame = await reader.readexactly(int.from_bytes(size, "big"))
-                if (request := read_request(frame)).api is offset_commit.API:
+                if (request := read_request(frame, feature_apis={})).api is offset_commit.API:
                     if not self.offsets:
                         copying.cancel()
                         self._loop.call_later(3 * COMMIT_S, writer.transport.abort)

@@ -8,6 +8,7 @@ from redbroker import JobError, RedBroker, Retry
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.joined_calls import DATA_BYTES_MAX
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
 from tests.support.rewriting_proxy import proxy_to
@@ -62,9 +63,12 @@ async def test_a_full_redis_stores_small_results_but_no_large_one_among_them(val
         valkey.command("CONFIG", "SET", "maxmemory", 1)
         try:
             may_run = await asyncio.gather(
-                *(engine.results.begin(job_id, "q", 1, lock_ms=9, keep_ms=9, if_cancelled=b"!") for job_id in values)
+                *(
+                    engine.part(JobParts).results.begin(job_id, "q", 1, lock_ms=9, keep_ms=9, if_cancelled=b"!")
+                    for job_id in values
+                )
             )
-            stores = [engine.results.store(job_id, value) for job_id, value in values.items()]
+            stores = [engine.part(JobParts).results.store(job_id, value) for job_id, value in values.items()]
             first, large, last = await asyncio.gather(*stores, return_exceptions=True)
         finally:
             valkey.command("CONFIG", "SET", "maxmemory", 0)
@@ -77,10 +81,13 @@ async def test_each_result_waits_for_the_copies_of_its_own_queue() -> None:
     with a_master() as (master, replica):
         async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             await engine.topics.ensure("quick", 1, {"min.insync.replicas": "1"})
-            engine.results._timeout_ms = 100
+            engine.part(JobParts).results._timeout_ms = 100
             replica.stop()
             topics = ["quick", "safe"] * 3
-            stores = [engine.results.store(f"j{number}", b"=1", topic=topic) for number, topic in enumerate(topics)]
+            stores = [
+                engine.part(JobParts).results.store(f"j{number}", b"=1", topic=topic)
+                for number, topic in enumerate(topics)
+            ]
             outcomes = await asyncio.gather(*stores, return_exceptions=True)
             replica.cont()
     assert outcomes[::2] == [None] * 3

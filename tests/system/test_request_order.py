@@ -21,8 +21,9 @@ from redbroker.broker.api import (
     offset_fetch,
     produce,
 )
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import serving
 from tests.support.raw import connected, framed
 from tests.support.worker import a_batch, only, request_frame, response_of
 

@@ -14,12 +14,12 @@ from confluent_kafka.admin import AdminClient
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.connections.connection import ClientConnection
 from redbroker.broker.server import Server as Worker
-from redbroker.broker.server import serving
 from redbroker.engine.groups import maintenance as group_maintenance
 from redbroker.engine.janitor import cache_sweeper
 from redbroker.engine.keys import TransactionKeys
 from redbroker.engine.transactions import maintenance as transaction_maintenance
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import serving
 from tests.support.leftovers import find_holders
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until

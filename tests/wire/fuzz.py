@@ -15,7 +15,7 @@ from typing import Any
 from fastcrc import crc32
 
 from redbroker.base.errors import KafkaError
-from redbroker.broker.api import load_apis
+from redbroker.cli.wiring import load_apis
 from redbroker.wire.compression import CODECS, compress, decompress
 from redbroker.wire.frame import read_request_header
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records

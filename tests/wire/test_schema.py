@@ -15,7 +15,8 @@ import pytest
 from kio import index as kio_index
 from kio import serial as kio_serial
 
-from redbroker.broker.api import APIS, load_apis
+from redbroker.broker.api import APIS
+from redbroker.cli.wiring import load_apis
 from redbroker.wire.schema import Field, MalformedMessage, Struct, get_decoder
 from tests.support.repetitions import quick_and_long
 from tests.wire.samples import encoded, malformed, object_of

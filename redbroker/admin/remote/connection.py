@@ -12,6 +12,7 @@ from redbroker.client.remote.brokers import Brokers, is_lost, raise_if_error
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange
     from redbroker.admin.reports.catalog import Report
+    from redbroker.client.remote.channel import ApiOrName
     from redbroker.client.remote.leaders import Part, PartitionApi
     from redbroker.security.permissions import Permission
 
@@ -30,12 +31,12 @@ class PortConnection:
     def __init__(self, brokers: Brokers) -> None:
         self.brokers = brokers
 
-    async def ask(self, api: str, /, **fields: Any) -> Any:
+    async def ask(self, api: ApiOrName, /, **fields: Any) -> Any:
         """Send a request, and return its response. If the connection is lost, repeat it for up to `RETRY_S`."""
         backoff = Backoff(0.05, 1.0)
         return await backoff.retry(lambda: self.brokers.ask(api, **fields), is_lost, within_s=RETRY_S)
 
-    async def ask_once(self, api: str, /, **fields: Any) -> Any:
+    async def ask_once(self, api: ApiOrName, /, **fields: Any) -> Any:
         """Send a request that is never repeated, and return its response.
 
         This is for a change that would fail the second time, or undo the change of another client. If the connection is

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
+from redbroker.admin import wiring
 from redbroker.admin.caller import Caller
 from redbroker.admin.cluster import Cluster, QueueChange
 from redbroker.admin.remote.connection import PortConnection
@@ -166,7 +167,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         raise_if_error(await self.connection.ask("store_rename", group_id=old, new_group_id=new))
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        response = await self.connection.ask_once("change_queue", queue=queue, change=change, job=job)
+        response = await self.connection.ask_once(wiring.job_apis.CHANGE_QUEUE, queue=queue, change=change, job=job)
         return str(raise_if_error(response).outcome)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:

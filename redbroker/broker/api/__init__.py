@@ -19,19 +19,21 @@ like this:
 If the response to a failed request is only an error code and a message, a module needs no `build_error_response`.
 `redbroker.wire.schema` describes the field tables. Field names are Kafka's, in snake_case.
 
-The APIs of jobs look the same, but are in their feature: see `broker/wiring.py`.
+A feature can add APIs of its own: see `broker/extensions.py`. Clients import this module, too, so it must not import
+the rest of the worker.
 """
 
+import functools
 import importlib
 import pkgutil
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api_index import INDEX
-from redbroker.broker.requests.admin import format_error_message
-from redbroker.broker.wiring import JOB_APIS
+from redbroker.broker.error_messages import format_error_message
+from redbroker.broker.extensions import FeatureApi
 from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.security.permissions import Permission
 from redbroker.wire import schema
@@ -48,7 +50,6 @@ __all__ = [
     "find_api",
     "find_api_key",
     "import_api",
-    "load_apis",
     "load_core_apis",
 ]
 
@@ -251,35 +252,29 @@ def parse_version_range(versions: str) -> tuple[int, int]:
     return int(low), int(high or low)
 
 
-def find_api(key: int) -> Api | None:
+def find_api(key: int, feature_apis: Mapping[int, FeatureApi]) -> Api | None:
     """Return the API with this key, or None if there is none. Import its module if this is its first request."""
-    if key not in APIS and key in INDEX:
+    if key in INDEX:
         import_api(INDEX[key].module)
+    elif key in feature_apis:
+        feature_apis[key].load()
     return APIS.get(key)
 
 
+@functools.cache
 def find_api_key(name: str) -> int:
     """Return the key of the API with this name in `api_index.py`, without importing its module."""
     return next(key for key, entry in INDEX.items() if entry.module == name)
 
 
+@functools.cache
 def import_api(name: str) -> Api:
     """Import the module with this name in `api_index.py`, and return its API."""
-    module_path = JOB_APIS.get(name, f"{__name__}.{name}")
-    imported_api: Api = importlib.import_module(module_path).API
+    imported_api: Api = importlib.import_module(f"{__name__}.{name}").API
     return imported_api
 
 
 def load_core_apis() -> None:
     """Import every module of this package."""
     for module in pkgutil.iter_modules(__path__):
-        if not module.name.startswith("__"):
-            importlib.import_module(f"{__name__}.{module.name}")
-
-
-def load_apis() -> dict[int, Api]:
-    """Import every API, also those of features, and return them."""
-    load_core_apis()
-    for name in JOB_APIS:
-        import_api(name)
-    return APIS
+        import_api(module.name)

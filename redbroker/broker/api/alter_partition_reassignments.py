@@ -10,8 +10,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message, refresh_topics
+from redbroker.broker.requests.admin import refresh_topics
 from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.broker.requests.replica_assignments import build_assignment_error, check_replicas
 from redbroker.security.permissions import Permission

@@ -14,11 +14,13 @@
 
 import functools
 import re
+from collections.abc import Mapping
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
-from redbroker.broker.api_index import INDEX
+from redbroker.broker.api_index import INDEX, Entry
+from redbroker.broker.extensions import FeatureApi
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.metadata.features import FEATURES, Levels
 
@@ -75,17 +77,23 @@ SOFTWARE_SINCE = 3
 SOFTWARE_PATTERN = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")  # Kafka's own pattern
 
 
-def list_api_keys(*, include_own_apis: bool = False) -> list[Any]:
-    """Return the advertised versions of every API of Kafka, and with `include_own_apis` also of RedBroker."""
-    return [Key(key, entry.low, entry.high) for key, entry in INDEX.items() if include_own_apis or key < OWN_KEYS]
+type Advertised = tuple[int, int, int]
+"""The key of an API, and its lowest and highest version."""
+
+KAFKA_APIS = tuple((key, entry.low, entry.high) for key, entry in INDEX.items() if key < OWN_KEYS)
+
+
+def list_all_apis(feature_apis: Mapping[int, FeatureApi]) -> tuple[Advertised, ...]:
+    """Return the APIs of Kafka, RedBroker's own, and those of features, in the order of their keys."""
+    entries: dict[int, Entry | FeatureApi] = {**INDEX, **feature_apis}
+    return tuple(sorted((key, entry.low, entry.high) for key, entry in entries.items()))
 
 
 @functools.cache
-def encode_response(version: int, levels: Levels, include_own_apis: bool) -> bytes:
-    """Return the encoded response. It is cached for each version and level of features."""
+def encode_response(version: int, levels: Levels, apis: tuple[Advertised, ...]) -> bytes:
+    """Return the encoded response. It is cached for each version, level of features and list of APIs."""
     body: list[Any] = []
-    api_keys = list_api_keys(include_own_apis=include_own_apis)
-    response = Response(api_keys=api_keys, **build_feature_fields(version, levels))
+    response = Response(api_keys=[Key(*advertised) for advertised in apis], **build_feature_fields(version, levels))
     API.get_codec(version).encode(response, body.append)
     return b"".join(body)
 
@@ -122,7 +130,8 @@ async def api_versions(request: Any, ctx: RequestContext) -> bytes:
     levels = ctx.engine.workers.levels()
     is_own_client = request.client_software_name == OWN_SOFTWARE
     ctx.connection.is_sdk = is_own_client
-    return encode_response(ctx.version, levels, include_own_apis=is_own_client)
+    apis = list_all_apis(ctx.broker.extensions.apis) if is_own_client else KAFKA_APIS
+    return encode_response(ctx.version, levels, apis)
 
 
 def check_destination(cluster_id: str | None, node_id: int, ctx: RequestContext) -> None:
@@ -148,5 +157,5 @@ def check_destination(cluster_id: str | None, node_id: int, ctx: RequestContext)
 @API.on_error
 def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
     """Return the error. With UNSUPPORTED_VERSION, also list the supported versions, so that the client can retry."""
-    keys = list_api_keys() if error.code is ErrorCode.UNSUPPORTED_VERSION else []
-    return Response(error_code=error.code, api_keys=keys)
+    apis = KAFKA_APIS if error.code is ErrorCode.UNSUPPORTED_VERSION else ()
+    return Response(error_code=error.code, api_keys=[Key(*advertised) for advertised in apis])

@@ -17,14 +17,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import (
-    INTERNAL_TOPICS,
-    find_duplicates,
-    format_error_message,
-    refresh_topics,
-    warn_of_internal_topic,
-)
+from redbroker.broker.requests.admin import INTERNAL_TOPICS, find_duplicates, refresh_topics, warn_of_internal_topic
 from redbroker.broker.requests.config_resources import describe_topic_configs
 from redbroker.broker.requests.pacing import map_concurrently
 from redbroker.broker.requests.replica_assignments import build_assignment_error, check_assignments

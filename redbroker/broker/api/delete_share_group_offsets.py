@@ -11,8 +11,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import check_group_id
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.engine.metadata.topic import Topic

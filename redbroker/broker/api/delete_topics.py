@@ -12,8 +12,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import find_duplicates, format_error_message, get_existing_topic, refresh_topics
+from redbroker.broker.requests.admin import find_duplicates, get_existing_topic, refresh_topics
 from redbroker.broker.requests.pacing import map_concurrently
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission

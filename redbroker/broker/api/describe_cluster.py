@@ -11,8 +11,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import ResourceType
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message
 
 API = api(
     key=60,

@@ -15,8 +15,9 @@ from anyio.lowlevel import checkpoint
 
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message, refresh_topics
+from redbroker.broker.requests.admin import refresh_topics
 from redbroker.broker.requests.config_resources import (
     DESCRIBE_PERMISSIONS,
     describe_resource,

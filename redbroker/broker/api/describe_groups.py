@@ -13,8 +13,8 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.group_descriptions import build_group_entries, require_group
 from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.security.permissions import Permission

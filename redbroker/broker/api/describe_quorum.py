@@ -18,10 +18,9 @@ from time import time
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker import wiring
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -94,10 +93,11 @@ async def describe_quorum(request: Any, ctx: RequestContext) -> Any:
         return build_partition_errors(
             request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Only __cluster_metadata-0 has voters."
         )
-    report = await ctx.engine.storage.ask_voters(ctx.settings.storage_timeout_ms / 1000)
-    if report is None:  # the cluster has no voters
+    timeout_s = ctx.settings.storage_timeout_ms / 1000
+    response = await ctx.broker.extensions.describe_voters(request, ctx.engine, timeout_s)
+    if response is None:  # the cluster has no voters
         return await describe_master_as_voter(request, ctx)
-    return wiring.voters_response.build_response(request, report)
+    return response
 
 
 @API.on_error

@@ -27,7 +27,6 @@ from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.broker import wiring
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import check_partition, find_topics, translate_outdated_topic
@@ -180,7 +179,7 @@ async def fill_results(lookups: Sequence[Lookup], ctx: RequestContext, *, commit
     ]
     if tier_lookups:
         tier_times = [(topic, partition.partition_index, partition.timestamp) for topic, partition, _ in tier_lookups]
-        tier_offsets = await wiring.tier_offsets.find_offsets(ctx.engine, tier_times)
+        tier_offsets = await ctx.broker.extensions.find_tier_offsets(ctx.engine, tier_times)
         for lookup, tier_offset in zip(tier_lookups, tier_offsets, strict=True):
             records_by_result[id(lookup.result)] = tier_offset
 

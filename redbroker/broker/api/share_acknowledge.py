@@ -12,8 +12,8 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.share_acknowledgements import apply_acknowledgements, check_member
 from redbroker.broker.state.share_sessions import BEGIN_EPOCH, END_EPOCH
 from redbroker.security.permissions import Permission

@@ -24,8 +24,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.requests.admin import format_error_message, refresh_topics
+from redbroker.broker.requests.admin import refresh_topics
 from redbroker.broker.requests.share_acknowledgements import apply_acknowledgements, check_member
 from redbroker.broker.requests.topic_lookup import check_partition, find_topics, translate_outdated_topic
 from redbroker.broker.state.share_sessions import BEGIN_EPOCH, END_EPOCH, Partition, ShareSession

@@ -407,7 +407,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             if self.login.expects_bare_token:
                 return read_bare_token(frame)
             self.login.check(frame)
-        return read_request(frame, self._settings.control_frame_bytes_max)
+        return read_request(frame, self._broker.extensions.apis, self._settings.control_frame_bytes_max)
 
     def _begin_ready_requests(self) -> None:
         """Begin the requests that need not wait for an earlier response.

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from redbroker.admin.reports.memory import sample_unlisted_keys
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
-from redbroker.broker import wiring
 from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_traffic, write_transactions
 from redbroker.broker.metrics.group_series import GroupTurns, drop_unused_retries, sum_up_topics
 from redbroker.engine.groups.lag import GroupLag
@@ -84,7 +83,7 @@ async def render_cluster_state(
     await asyncio.sleep(0)  # let requests run between the two large parts
     write_groups(text, groups | turns.sums, kafka_names=settings.metrics_kafka_names)
     if any(map(_has_share_backlog, groups.values())):
-        await wiring.queue_metrics.write_queues(text, engine, groups)
+        await broker.extensions.write_queue_metrics(text, engine, groups)
     exported_ids = select_diverse_names(transactional_ids, settings.metrics_groups_max)
     write_transactions(text, await _measure_open_transactions(engine, exported_ids))
     text.gauge(
@@ -170,7 +169,7 @@ async def _append_partitions(text: Text, broker: Broker, exported: ExportedParti
 
     tiered_partitions = [(topic, partition) for topic, partition in partitions if topic.tiered]
     if tiered_partitions:
-        await wiring.tier_metrics.load_and_write_partitions(text, engine, tiered_partitions)
+        await broker.extensions.write_tiered_partition_metrics(text, engine, tiered_partitions)
 
 
 async def _append_totals(text: Text, engine: Engine, memory: RecentMemory) -> None:

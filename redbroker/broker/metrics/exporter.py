@@ -14,13 +14,10 @@ import contextlib
 import logging
 import platform
 import time
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.admin.wiring import preload_voters
 from redbroker.base.errors import KafkaError
-from redbroker.base.late_module import import_now
-from redbroker.broker import wiring
 from redbroker.broker.metrics.cluster import write_janitor
 from redbroker.broker.metrics.cluster_state import render_cluster_state
 from redbroker.broker.metrics.group_series import GroupTurns
@@ -63,15 +60,6 @@ class Exporter:
         self._is_redis_up = False
         self._checked_s = float("-inf")  # when the masters last showed whether they are up
         self._read_task: asyncio.Task[None] | None = None
-
-    def preload(self) -> None:
-        """Import the metrics of the voters and of the bucket, if there are any, before a timeout can run."""
-        engine = self._broker.engine
-        if engine.storage.quorum is not None:
-            import_now(wiring.voter_metrics)
-            preload_voters()
-        if engine.maintaining.opened_tier is not None:
-            import_now(wiring.tier_metrics)
 
     async def render(self) -> bytes:
         """Return all metrics in Prometheus' text format. Never fails, and waits at most `metrics_timeout_ms`.
@@ -155,8 +143,7 @@ class Exporter:
                 [(format_labels(worker=first_to_expire), expiry_by_worker[first_to_expire])],
             )
         write_janitor(text, broker.engine.janitor.stats)
-        if tier := broker.engine.maintaining.opened_tier:
-            wiring.tier_metrics.write_tier(text, tier, kafka_names=broker.settings.metrics_kafka_names)
+        broker.extensions.write_tier_metrics(text, broker.engine, kafka_names=broker.settings.metrics_kafka_names)
         broker.audit.write_metrics(text)
         return text.encode()
 
@@ -168,16 +155,21 @@ class Exporter:
         engine = self._broker.engine
         settings = self._broker.settings
         try:
-            report = await engine.storage.ask_voters(settings.metrics_timeout_ms * VOTERS_SHARE / 1000)
-            if report is not None:
-                text = Text()
-                wiring.voter_metrics.write_quorum(text, report, kafka_names=settings.metrics_kafka_names)
-                self._quorum_text = text.encode()
+            voters_timeout_s = settings.metrics_timeout_ms * VOTERS_SHARE / 1000
+            voters = await self._broker.extensions.load_voter_metrics(
+                engine, voters_timeout_s, kafka_names=settings.metrics_kafka_names
+            )
+            in_sync_by_master: Mapping[str, Collection[str]] = {}
+            if voters is not None:
+                self._quorum_text = voters.text
+                in_sync_by_master = voters.in_sync_by_master
             masters, rejections = await asyncio.gather(engine.status.load_masters(), engine.storage.rejections())
             self._note_masters(masters)
             self._count_restarts(masters)
             led_partitions = await engine.workers.find_led_partitions(engine.topics.all().values())
-            self._masters_text = await render_masters(self._broker, masters, report, led_partitions, rejections)
+            self._masters_text = await render_masters(
+                self._broker, masters, in_sync_by_master, led_partitions, rejections
+            )
             if any(masters.values()):  # otherwise the last known state stays
                 self._state_text = await render_cluster_state(
                     self._broker, led_partitions, self._memory, self._series, self._turns, self._problems
@@ -211,21 +203,20 @@ class Exporter:
 async def render_masters(
     broker: Broker,
     masters: Mapping[str, MasterStatus | None],
-    report: wiring.voter_report.QuorumReport | None,
+    in_sync_by_master: Mapping[str, Collection[str]],
     led_partitions: Sequence[tuple[Topic, int]],
     rejections: Mapping[str, str],
 ) -> bytes:
     """Return the metrics of the Redis masters, with details for those that this worker exports.
 
-    `report` is that of the voters, if there are any. `rejections` has the reason for each master that rejects writes.
-    A worker that is not registered returns nothing.
+    `in_sync_by_master` is that of `VoterMetrics`, and empty without voters. `rejections` has the reason for each master
+    that rejects writes. A worker that is not registered returns nothing.
     """
     engine = broker.engine
     text = Text()
     workers = engine.workers
     if workers.node_id < 0 or not workers.live():
         return b""
-    in_sync_by_master = {} if report is None else {shard.master: shard.in_sync for shard in report.state.shards}
     awaited_replicas = []
     for address, slot in engine.storage.slots().items():
         if address in in_sync_by_master:

@@ -9,13 +9,10 @@ import logging
 from collections import Counter
 from collections.abc import Hashable, Iterable
 
-from redbroker.base.errors import ErrorCode, KafkaError, hide_redis_addresses
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.metadata.topic import Topic, check_name
 from redbroker.wire.frame import CLIENT_ID
-
-MESSAGE_LENGTH_MAX = 1_000
-"""The longest error message in a response, in characters."""
 
 INTERNAL_TOPICS = frozenset({"__consumer_offsets", "__transaction_state", "__share_group_state"})
 """Names that Kafka uses itself. RedBroker does not have these topics. If one exists all the same, it is internal."""
@@ -55,11 +52,6 @@ def find_duplicates(keys: Iterable[Hashable]) -> set[Hashable]:
     Callers reject every entry with such a key, also the first one, as Kafka does.
     """
     return {key for key, count in Counter(keys).items() if count > 1}
-
-
-def format_error_message(error: KafkaError) -> str:
-    """Return the error's message for a client, cut to a length that every version can encode."""
-    return hide_redis_addresses(error.message)[:MESSAGE_LENGTH_MAX]
 
 
 async def refresh_topics(ctx: RequestContext) -> None:

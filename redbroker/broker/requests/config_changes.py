@@ -8,8 +8,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import find_duplicates, format_error_message, get_existing_topic, refresh_topics
+from redbroker.broker.requests.admin import find_duplicates, get_existing_topic, refresh_topics
 from redbroker.broker.requests.config_resources import (
     ALTER_PERMISSIONS,
     ConfigResourceType,

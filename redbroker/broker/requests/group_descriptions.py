@@ -12,8 +12,8 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.authorizer import ResourceType
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.groups import find_rejected_groups
 from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.engine.groups.errors import to_coordinator_error_code

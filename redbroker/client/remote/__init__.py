@@ -2,7 +2,6 @@
 
 engine.py        what the SDK needs of an engine, from the parts below
 topics.py  log.py  appends.py  fetches.py  groups.py  offsets.py  transactions.py
-wiring.py        adds the calls of queues, when they are used
 leaders.py       requests about partitions
 remedies.py      what each error code asks of the client
 brokers.py       finds the broker and the connection for a request

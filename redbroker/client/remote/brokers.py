@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.client.remote.channel import find_api_key, has_own_apis, load_api
+from redbroker.client.remote.channel import ApiOrName, get_api_key, has_own_apis, load_api
 from redbroker.client.remote.connection import BrokerConnection
 from redbroker.client.remote.remedies import Remedy, choose_remedy
 from redbroker.client.remote.target import Address
@@ -94,9 +94,9 @@ class Brokers:
         """Whether the brokers are workers of RedBroker, and not Apache Kafka."""
         return has_own_apis(self._versions)
 
-    def has_api(self, name: str) -> bool:
-        """Return whether the brokers support the API with this name."""
-        return find_api_key(name) in self._versions
+    def has_api(self, api: ApiOrName) -> bool:
+        """Return whether the brokers support this API."""
+        return get_api_key(api) in self._versions
 
     def list_addresses(self) -> list[Address]:
         """Return the addresses to which a request for any broker can go, in a stable order."""
@@ -105,16 +105,24 @@ class Brokers:
     # --- requests --------------------------------------------------------------------------------------------------
 
     async def ask(
-        self, name: str, /, *, to: Address | None = None, connection_name: str = "", wait_s: float = 0, **fields: Any
+        self,
+        api: ApiOrName,
+        /,
+        *,
+        to: Address | None = None,
+        connection_name: str = "",
+        wait_s: float = 0,
+        **fields: Any,
     ) -> Any:
-        """Send a request of the API `name`, and return the response. Raises NETWORK_EXCEPTION if none arrives.
+        """Send a request, and return the response. Raises NETWORK_EXCEPTION if none arrives.
 
+        api               the name of a module in `broker/api/`, or the API of a feature
         to                the broker; by default, any
         connection_name   requests with the same name use one connection, so they stay in order
         wait_s            how long the request asks the broker to wait. The time limit is that much longer
         fields            the fields of the request, with dicts for structs
         """
-        load_api(name)  # it may import, which must not count against the time limit
+        load_api(api)  # it may import, which must not count against the time limit
         address = self._addresses[0] if to is None or self.uses_one_broker else to
         if connection_name:
             connection = self._choose_connection(address, connection_name, connections_max=1)
@@ -123,7 +131,7 @@ class Brokers:
         else:
             connection = self._choose_connection(address, name="", connections_max=SHARED_MAX)
         try:
-            return await connection.ask(name, RESPONSE_S + wait_s, fields)
+            return await connection.ask(api, RESPONSE_S + wait_s, fields)
         except KafkaError as error:
             if is_lost(error):
                 self.avoid(address)

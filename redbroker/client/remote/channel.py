@@ -5,19 +5,16 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from functools import cache
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.broker.api import Api, find_api_key, import_api
 from redbroker.wire import schema
 from redbroker.wire.frame import CLIENT_ID, REQUEST_HEAD, RESPONSE_HEAD, SIZE, allocate_buffer
 from redbroker.wire.primitives import MalformedMessage, skip_tags
 
 if TYPE_CHECKING:
     import ssl
-
-    from redbroker.broker.api import Api
 
 FIRST_RESPONSE_BYTES_MAX = 65_536
 """The largest size of the first response. A server with another protocol seems to send a huge one."""
@@ -26,7 +23,7 @@ BUFFER_BYTES = 16_384
 """Small responses share a buffer. A larger one gets its own, which saves a copy."""
 API_VERSIONS = 3
 """The first version of ApiVersions in which a client has a name."""
-OLDEST_VERSIONS = {"metadata": 10, "find_coordinator": 4, "offset_fetch": 8, "consumer_group_heartbeat": 1}
+OLDEST_VERSIONS = {"Metadata": 10, "FindCoordinator": 4, "OffsetFetch": 8, "ConsumerGroupHeartbeat": 1}
 """The oldest usable version of these APIs. Earlier versions lack fields that the callers need."""
 OWN_KEYS = 21_058
 """APIs from this key on are not Kafka's."""
@@ -38,6 +35,9 @@ TIMEOUT_CHECK_S = 0.5
 """While requests are in flight, their time limit is checked at this interval."""
 CONNECTION_ERRORS = (OSError, EOFError, MalformedMessage, IndexError)
 """After these errors, a channel cannot be used any more."""
+
+type ApiOrName = Api | str
+"""The API of a request: the name of a module in `broker/api/`, or the object of a feature that has its own APIs."""
 
 
 def has_own_apis(versions: Mapping[int, int]) -> bool:
@@ -96,18 +96,18 @@ class Channel(asyncio.BufferedProtocol):
         self.versions = {api.api_key: api.max_version for api in response.api_keys}
         self.features = {feature.name: feature.max_version_level for feature in response.finalized_features}
 
-    def ask(self, name: str, limit_s: float = math.inf, /, **fields: Any) -> asyncio.Future[Any]:
+    def ask(self, api: ApiOrName, limit_s: float = math.inf, /, **fields: Any) -> asyncio.Future[Any]:
         """Send a request now, and return the future of its response.
 
-        `name` is the API's module in `broker/api/`, and `fields` are the fields of the request, with dicts for structs.
-        The future can fail with an error in `CONNECTION_ERRORS`. The time limit `limit_s` begins only when all earlier
-        requests have their responses.
+        `api` is the name of a module in `broker/api/`, or the API of a feature. `fields` are the fields of the request,
+        with dicts for structs. The future can fail with an error in `CONNECTION_ERRORS`. The time limit `limit_s`
+        begins only when all earlier requests have their responses.
 
         The request has the newest version that both sides know. If there is none, this raises UNSUPPORTED_VERSION.
         """
-        api = load_api(name)
+        api = load_api(api)
         version = min(api.high, self.versions.get(api.key, -1))
-        if version >= OLDEST_VERSIONS.get(name, api.low):
+        if version >= OLDEST_VERSIONS.get(api.name, api.low):
             return self._send(api, version, fields, limit_s)
         if api.key < OWN_KEYS:
             reason = "it is older than Apache Kafka 4. fix: update it"
@@ -259,21 +259,17 @@ class CopyingProtocol(asyncio.Protocol):
             self._channel.buffer_updated(len(buffer))
 
 
-@cache
-def load_api(name: str) -> Api:
-    """Return the field table of an API by the name of its module in `broker/api_index.py`.
+def load_api(api: ApiOrName) -> Api:
+    """Return the fields and versions of an API. For a name, this imports its module in `broker/api/`.
 
-    This can import: call it before a time limit begins.
+    Call it before a time limit begins, which a slow import could use up.
     """
-    api: Api = import_module("redbroker.broker.api").import_api(name)
-    return api
+    return import_api(api) if isinstance(api, str) else api
 
 
-@cache
-def find_api_key(name: str) -> int:
-    """Return the key of an API by the name of its module. That is not imported, because it may be of a feature."""
-    key: int = import_module("redbroker.broker.api").find_api_key(name)
-    return key
+def get_api_key(api: ApiOrName) -> int:
+    """Return the key of an API, without importing its module."""
+    return find_api_key(api) if isinstance(api, str) else api.key
 
 
 def _build_message(struct: schema.Struct, fields: Mapping[str, Any]) -> Any:

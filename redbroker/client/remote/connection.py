@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.version import VERSION
-from redbroker.client.remote.channel import CONNECTION_ERRORS, OLDEST_WORKER, Channel, is_outdated_worker
+from redbroker.client.remote.channel import CONNECTION_ERRORS, OLDEST_WORKER, ApiOrName, Channel, is_outdated_worker
 from redbroker.client.remote.login import log_in
 
 if TYPE_CHECKING:
@@ -52,8 +52,8 @@ class BrokerConnection:
         """The number of requests without a response, also those that are not sent yet."""
         return self._unsent_requests + (len(self.channel.in_flight) if self.channel else 0)
 
-    async def ask(self, name: str, limit_s: float, fields: Mapping[str, Any]) -> Any:
-        """Send a request of the API `name`, after connecting if that is needed, and return the response.
+    async def ask(self, api: ApiOrName, limit_s: float, fields: Mapping[str, Any]) -> Any:
+        """Send a request, after connecting if that is needed, and return the response.
 
         Raises NETWORK_EXCEPTION if the connection breaks or the broker is silent for `limit_s`, the error of a
         rejected login, and UNSUPPORTED_VERSION for a worker that is too old.
@@ -64,7 +64,7 @@ class BrokerConnection:
             try:
                 async with self._send_lock:
                     channel = await self._ensure_channel()
-                    response = channel.ask(name, limit_s, **fields)
+                    response = channel.ask(api, limit_s, **fields)
             finally:
                 self._unsent_requests -= 1
             return await response

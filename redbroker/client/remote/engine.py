@@ -1,9 +1,9 @@
 """The engine of the SDK for a URL with `kafka://`. Only queues and delayed events need more than Apache Kafka 4."""
 
 import contextlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import orjson
 
@@ -24,7 +24,6 @@ from redbroker.client.remote.presence import RemotePresenceLink
 from redbroker.client.remote.target import Target
 from redbroker.client.remote.topics import RemoteTopics
 from redbroker.client.remote.transactions import RemoteTransactions
-from redbroker.client.remote.wiring import build_queue_stores, preload_queues
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.engine.pauses import Pauses
@@ -33,7 +32,6 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.client.remote import delayed_events as remote_events
-    from redbroker.client.remote.wiring import CreateStore
     from redbroker.engine.groups.renames import Rename
     from redbroker.engine.reports.activity import GroupPart
     from redbroker.engine.reports.declarations import Manifest
@@ -92,14 +90,14 @@ class RemoteEngine:
         self.done_journals = RemoteDoneJournals(brokers)
         self.transactions = RemoteTransactions(brokers, self.log.appends, self.offsets)
         self.transactional_writes = self.transactions
-        self._has_only_kafka_apis = not brokers.has_api("call_queues")
+        self._parts: dict[object, Any] = {}
 
-    @cached_property
-    def queue_store(self) -> CreateStore:
-        """Returns the store of a queue, for its name and a timeout. The first use imports the code for queues."""
-        return build_queue_stores(
-            self.brokers, self.topics, self.log, self.tasks, has_only_kafka_apis=self._has_only_kafka_apis
-        )
+    def part[Part](self, build: Callable[[RemoteEngine], Part]) -> Part:
+        """Return what a feature keeps for this engine. The first call builds it with `build(self)`."""
+        if build not in self._parts:
+            self._parts[build] = build(self)
+        part: Part = self._parts[build]
+        return part
 
     @cached_property
     def delayed_events(self) -> remote_events.RemoteDelayedEvents:
@@ -216,4 +214,3 @@ def preload_apis() -> None:
     """
     for name in APIS:
         load_api(name)
-    preload_queues()

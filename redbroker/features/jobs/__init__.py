@@ -4,6 +4,7 @@ app/        declares, sends and runs jobs
 admin/      what operators ask about queues, and their changes
 requests/   the requests about queues on the Kafka port
 remote/     the client of these requests, for `kafka://`
+apis.py     the fields of these requests
 storage/    jobs, results, limits, schedules and sets in Redis
 lua/        the scripts of storage/
 rules/      what needs no I/O

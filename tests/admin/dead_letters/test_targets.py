@@ -10,6 +10,7 @@ import pytest
 
 from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.features.jobs.app.job_results import JobError
+from redbroker.features.jobs.storage.parts import JobParts
 from tests.support.command import as_json, command
 from tests.support.servers import Server
 
@@ -122,7 +123,7 @@ def test_a_dead_letter_does_not_reopen_the_job_of_another_queue(storage: Server)
 
     async def has_failed(job_id: str) -> bool:
         async with Connection(storage.unix_url) as connection:
-            state = await connection.engine.results.read(job_id)
+            state = await connection.engine.part(JobParts).results.read(job_id)
             return state is not None and state.has_failed
 
     job_id = asyncio.run(fail_job())

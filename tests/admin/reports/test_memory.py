@@ -9,6 +9,7 @@ from redbroker import RedBroker, tumbling
 from redbroker.admin.reports import memory
 from redbroker.app.wiring.engine import open_engine
 from redbroker.engine.redis.permissions import format_acl_rules
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.streams.admin.applications import load_application
 from redbroker.features.streams.admin.overviews import OUTBOX, measure_stores
 from redbroker.features.streams.storage import stored_state
@@ -67,7 +68,10 @@ async def fill(url: str, results: int = 20) -> None:
     async with open_engine(Settings(storage_url=url)) as engine:
         for queue, size in (("mails", 3_000), ("exports", 1_000)):
             await asyncio.gather(
-                *(engine.results.register(f"{queue}{n}", queue, b"x" * size, 0, topic="") for n in range(results))
+                *(
+                    engine.part(JobParts).results.register(f"{queue}{n}", queue, b"x" * size, 0, topic="")
+                    for n in range(results)
+                )
             )
 
 

@@ -6,13 +6,14 @@ from typing import Any, cast
 
 import pytest
 
-from redbroker.broker.api import APIS, api_versions, load_apis
+from redbroker.broker.api import APIS, api_versions
 from redbroker.broker.dispatch import read_request, respond
-from redbroker.broker.server import Server
 from redbroker.broker.session import Session
+from redbroker.cli.wiring import load_apis
 from redbroker.engine.keys import MetaKeys
 from redbroker.settings.config import Settings
 from redbroker.wire import schema
+from tests.support.kafka_port import create_server
 from tests.support.raw import RawEngine
 from tests.support.servers import Server as Redis
 from tests.support.worker import DirectWorker
@@ -27,8 +28,8 @@ async def ask(version: int, body: bytes, node_id: int = 7) -> bytes:
     frame = struct.pack(">hhih", 18, version, 41, 2) + b"me" + flexible + body
     engine = RawEngine()
     engine.workers.node_id = node_id
-    server = Server(cast("Any", engine), Settings())
-    segments = await respond(read_request(frame), server.broker, Session("somewhere"))
+    server = create_server(cast("Any", engine), Settings())
+    segments = await respond(read_request(frame, feature_apis={}), server.broker, Session("somewhere"))
     assert segments is not None
     data = b"".join(segments)
     assert struct.unpack_from(">ii", data) == (len(data) - 4, 41)

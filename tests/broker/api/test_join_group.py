@@ -8,9 +8,9 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.join_group import API
-from redbroker.broker.server import serving
 from redbroker.settings.config import Settings
 from tests.broker.api.calls import quick_at_both_ends
+from tests.support.kafka_port import serving
 from tests.support.memberships import Membership, all_joined, joined
 from tests.support.raw import API_VERSIONS, connected
 from tests.support.worker import DirectWorker

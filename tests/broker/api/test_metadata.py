@@ -251,7 +251,7 @@ async def test_kept_topics_are_always_those_that_would_be_encoded_now(
 
 async def encoded(worker: DirectWorker, version: int, **fields: Any) -> bytes:
     """Return the frame of a response."""
-    request = read_request(request_frame(API, version, 1, **fields))
+    request = read_request(request_frame(API, version, 1, **fields), feature_apis={})
     return b"".join(await respond(request, worker.broker, worker.session) or ())
 
 
@@ -273,10 +273,10 @@ async def test_without_live_workers_the_response_is_an_error(worker: DirectWorke
     assert only(response, "topics").error_code == ErrorCode.LEADER_NOT_AVAILABLE
     assert not response.brokers
     for version in VERSIONS:  # there is no place for the error
-        request = read_request(request_frame(API, version, 1, topics=None if version else []))
+        request = read_request(request_frame(API, version, 1, topics=None if version else []), feature_apis={})
         assert await respond(request, worker.broker, worker.session) is None
         assert request.closes
-    request = read_request(request_frame(API, 13, 1, topics=[Asked(name="orders")]))
+    request = read_request(request_frame(API, 13, 1, topics=[Asked(name="orders")]), feature_apis={})
     assert await respond(request, worker.broker, worker.session) is None, "librdkafka would abort for the error"
     assert request.closes
 
@@ -299,7 +299,7 @@ async def test_only_the_last_worker_closes_the_connection_if_it_leaves_during_a_
     await worker.topic()
     monkeypatch.setattr("redbroker.broker.state.leader_epochs.READ_TIMEOUT_S", 30.0)
     monkeypatch.setattr(worker.engine.log, "load_leader_epochs", leave_and_load)
-    request = read_request(request_frame(API, version, 1, topics=topics))
+    request = read_request(request_frame(API, version, 1, topics=topics), feature_apis={})
     segments = await respond(request, worker.broker, worker.session)
     assert request.closes == is_last
     assert (segments is None) == is_last

@@ -15,11 +15,12 @@ from starlette.responses import PlainTextResponse
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.logins.passwords import FAILURE_S
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.security.listeners import choose_console_mode
 from redbroker.settings.config import Settings
 from tests.broker.http.calls import port_of
 from tests.support.certificates import Authority
+from tests.support.kafka_port import serving
 from tests.support.logins import PASSWORD, set_password
 from tests.support.raw import trusting
 from tests.support.servers import Server as Valkey

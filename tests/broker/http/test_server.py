@@ -156,7 +156,7 @@ async def test_http_tls_without_a_certificate_is_rejected() -> None:
 @pytest.mark.slow
 def test_a_worker_without_http_port_does_not_import_http() -> None:
     code = (
-        "import sys, redbroker.broker.server, redbroker.broker.api as a; a.load_apis();"
+        "import sys, redbroker.broker.server, redbroker.cli.wiring as w; w.load_apis();"
         "print([m for m in ('uvicorn', 'starlette', 'prometheus_client') if m in sys.modules])"
     )
     assert run_program(code).strip() == "[]"

@@ -15,7 +15,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.metrics.cluster_state import select_diverse_names
 from redbroker.broker.server import Server as Worker
-from redbroker.broker.server import serving
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health import memory
@@ -30,6 +29,7 @@ from tests.admin.reports import test_memory
 from tests.engine.shares.members import GROUP, SETTINGS, Member
 from tests.support.failures import paused
 from tests.support.group_positions import append_records, commit_position
+from tests.support.kafka_port import serving
 from tests.support.repetitions import in_real_time
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server

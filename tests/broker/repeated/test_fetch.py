@@ -16,7 +16,7 @@ from redbroker.broker.api import fetch
 from redbroker.broker.connections import connection
 from redbroker.broker.repeated.fetch import Following, try_follow
 from redbroker.broker.requests.topic_lookup import UNKNOWN_TOPIC_ERRORS
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.broker.state.fetch_sessions import FetchedPartition
 from redbroker.engine import Engine
 from redbroker.engine.log import following as follower
@@ -27,6 +27,7 @@ from redbroker.security.acls import AclBinding, Operation, PatternType, Permissi
 from redbroker.security.quotas import CONSUMER_BYTES, DEFAULT, QuotaEntity, pack_quotas
 from redbroker.settings.config import Settings
 from redbroker.wire.schema import NULL_UUID
+from tests.support.kafka_port import serving
 from tests.support.repetitions import in_long
 from tests.support.signs import still_waits
 from tests.support.transactions import TransactionalProducer

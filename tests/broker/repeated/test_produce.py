@@ -15,7 +15,7 @@ from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import metadata, produce
 from redbroker.broker.repeated.produce import RepeatedProduce
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.engine.log.appends import PendingBatches
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
@@ -23,6 +23,7 @@ from redbroker.settings.config import Settings
 from redbroker.wire.primitives import to_uvarint
 from redbroker.wire.repeated import compiled
 from redbroker.wire.schema import NULL_UUID
+from tests.support.kafka_port import serving
 from tests.support.repetitions import in_long
 from tests.support.tools import need_compiled
 from tests.support.worker import a_batch, only, request_frame, response_of

@@ -18,8 +18,8 @@ from confluent_kafka.admin import (
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import describe_configs
 from redbroker.broker.requests.config_resources import format_log_dir
-from redbroker.broker.server import serving
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import serving
 from tests.support.worker import DirectWorker, only
 
 

@@ -8,13 +8,13 @@ from redbroker.base.errors import value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import fetch, offset_fetch
 from redbroker.broker.api.list_offsets import EARLIEST, LATEST
-from redbroker.broker.server import Server
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
 from tests.broker.api.test_list_offsets import ask
 from tests.engine.groups.test_lag import write
 from tests.support.gates import Gate
+from tests.support.kafka_port import create_server
 from tests.support.worker import DirectWorker, only
 
 pytestmark = pytest.mark.slow
@@ -197,7 +197,7 @@ async def test_a_worker_that_drains_stores_its_pending_notes(
     monkeypatch.setattr("redbroker.broker.requests.first_positions.DELAY_S", 3_600)
     monkeypatch.setattr("redbroker.base.background.FINISH_S", 30)
     await prepare(worker)
-    server = Server(worker.engine, worker.settings)
+    server = create_server(worker.engine, worker.settings)
     worker.broker = server.broker
     await begin_at_end(worker, worker)
     await server.drain()

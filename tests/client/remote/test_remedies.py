@@ -14,9 +14,11 @@ from redbroker import Admin, Connection, Consumer, Producer, RedBroker, TopicPar
 from redbroker.admin.remote.on_kafka import OnKafka
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.remote.brokers import Brokers
-from redbroker.client.remote.channel import _build_message, load_api
+from redbroker.client.remote.channel import ApiOrName, _build_message, load_api
 from redbroker.client.remote.connection import BrokerConnection
 from redbroker.client.remote.target import Address
+from redbroker.features.jobs.apis import CALL_QUEUES, LOCK_JOBS
+from redbroker.features.jobs.app.stores import create_queue_store
 from tests.support.reading import values
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -39,11 +41,11 @@ class Faults:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.count = 0
-        self.asked: list[tuple[str, Address]] = []
+        self.asked: list[tuple[ApiOrName, Address]] = []
         self._api = ""
         ask = BrokerConnection.ask
 
-        async def ask_or_fail(connection: BrokerConnection, name: str, limit_s: float, fields: Any) -> Any:
+        async def ask_or_fail(connection: BrokerConnection, name: ApiOrName, limit_s: float, fields: Any) -> Any:
             self.asked.append((name, connection._address))
             if self._should_reject(name):
                 await asyncio.sleep(0.001)
@@ -52,7 +54,7 @@ class Faults:
 
         monkeypatch.setattr(BrokerConnection, "ask", ask_or_fail)
 
-    def begin(self, api: str, code: str, look_up: str | None = None) -> None:
+    def begin(self, api: ApiOrName, code: str, look_up: str | None = None) -> None:
         self._api = api
         self._code = ErrorCode[code]
         self._look_up = look_up
@@ -62,7 +64,7 @@ class Faults:
     def end(self) -> None:
         self._api = ""
 
-    def _should_reject(self, name: str) -> bool:
+    def _should_reject(self, name: ApiOrName) -> bool:
         if not self._api:
             return False
         if name == self._look_up and self._rejections:
@@ -81,7 +83,7 @@ class Faults:
         self._rejections = 0
         self._is_cured = False
 
-    def _reject(self, name: str, fields: Mapping[str, Any]) -> Any:
+    def _reject(self, name: ApiOrName, fields: Mapping[str, Any]) -> Any:
         error = KafkaError(self._code)
         if self._code.name == LOST:
             raise error
@@ -242,7 +244,7 @@ ROWS: list[Row] = [
     (handle_exactly_once, "create_topics", (LOST, "NOT_CONTROLLER", "THROTTLING_QUOTA_EXCEEDED"), None),
     (run_a_job, "share_group_heartbeat", WRONG_COORDINATOR, "find_coordinator"),
     (run_a_job, "share_group_heartbeat", LOADING, None),
-    (run_a_job, "lock_jobs", (LOST, "NOT_LEADER_OR_FOLLOWER"), None),
+    (run_a_job, LOCK_JOBS, (LOST, "NOT_LEADER_OR_FOLLOWER"), None),
     (change_a_group_on_kafka, "offset_commit", ("NOT_COORDINATOR", "COORDINATOR_NOT_AVAILABLE"), "find_coordinator"),
     (change_a_group_on_kafka, "delete_groups", ("NOT_COORDINATOR", "COORDINATOR_NOT_AVAILABLE"), "find_coordinator"),
     (change_a_group_on_kafka, "delete_groups", LOADING, None),
@@ -252,7 +254,7 @@ CASES = [(program, api, code, look_up) for program, api, codes, look_up in ROWS 
 
 @pytest.mark.parametrize(("program", "api", "code", "look_up"), CASES)
 async def test_a_temporary_error_does_not_reach_the_caller(
-    connection: Connection, faults: Faults, program: Program, api: str, code: str, look_up: str | None
+    connection: Connection, faults: Faults, program: Program, api: ApiOrName, code: str, look_up: str | None
 ) -> None:
     faults.begin(api, code, look_up)
     await program(connection)
@@ -270,7 +272,7 @@ async def test_a_temporary_error_does_not_reach_the_caller(
     ],
 )
 async def test_a_lasting_error_reaches_the_caller(
-    connection: Connection, faults: Faults, program: Program, api: str, code: str
+    connection: Connection, faults: Faults, program: Program, api: ApiOrName, code: str
 ) -> None:
     faults.begin(api, code)
     with pytest.raises(KafkaError, match=code):
@@ -349,11 +351,11 @@ async def test_a_broker_that_has_missed_an_election_does_not_bring_back_the_old_
     assert topics.get_leader(topic, 0) == leader
 
 
-@pytest.mark.parametrize("api", ["lock_jobs", "call_queues"])
+@pytest.mark.parametrize("api", [LOCK_JOBS, CALL_QUEUES], ids=lambda api: api.name)
 async def test_jobs_go_to_another_worker_if_theirs_cannot_reach_redis(
-    connection: Connection, faults: Faults, api: str
+    connection: Connection, faults: Faults, api: ApiOrName
 ) -> None:
-    calls = connection.engine.queue_store("mails", 1).calls
+    calls = create_queue_store(connection.engine, "mails", 1).calls
     brokers = connection.engine.brokers
     brokers.uses_one_broker = False
     brokers.nodes = {1: Address("127.0.0.1", 1), 2: Address("127.0.0.1", 2)}

@@ -9,10 +9,10 @@ import httpx
 import pytest
 
 from redbroker.broker.http.server import HttpServer
-from redbroker.broker.server import serving
 from redbroker.console.hosting import proxy
 from redbroker.settings.config import Settings
 from tests.support.console import QUICK
+from tests.support.kafka_port import serving
 from tests.support.raw import RawEngine
 from tests.support.waiting import until
 

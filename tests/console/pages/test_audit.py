@@ -12,7 +12,6 @@ from redbroker import Admin, Connection
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.api import create_topics, delete_topics
 from redbroker.broker.audit import Audit, Event
-from redbroker.broker.server import serving
 from redbroker.broker.session import Session
 from redbroker.engine.audit.stored_audit import Line, Part
 from redbroker.engine.keys import MetaKeys, SecurityKeys
@@ -20,6 +19,7 @@ from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.security.acls import CLUSTER_NAME, Operation, ResourceType
 from redbroker.settings.config import Settings
 from tests.support.console import Site, allow, as_alice, running_console
+from tests.support.kafka_port import serving
 from tests.support.logins import PASSWORD, login_client, set_password
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until

@@ -27,7 +27,7 @@ from redbroker.broker.api import (
     describe_user_scram_credentials,
 )
 from redbroker.broker.authorizer import CLUSTER_NAME, AclRules, Operation, ResourceType
-from redbroker.broker.server import Server, serving
+from redbroker.broker.server import Server
 from redbroker.console.hosting.proxy import Proxy
 from redbroker.console.hosting.serving import serve
 from redbroker.console.pages import acls, quotas, users
@@ -44,6 +44,7 @@ from tests.console.text_browser import Page
 from tests.console.users import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, with_acls
 from tests.support.certificates import Authority
 from tests.support.console import Site
+from tests.support.kafka_port import serving
 from tests.support.logins import login_client, set_password
 from tests.support.raw import trusting
 from tests.support.servers import Server as Valkey

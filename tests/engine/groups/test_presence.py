@@ -12,6 +12,7 @@ from redbroker.engine.keys import GroupKeys
 from redbroker.engine.rules.presence import Sighting
 from redbroker.engine.rules.reconciliation import LEAVE
 from redbroker.engine.rules.share_group import JOIN, ShareHeartbeat
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.settings.config import Settings
 from tests.support.servers import Server
 
@@ -45,13 +46,13 @@ async def list_members(engine: Engine) -> list[str]:
 
 async def test_a_member_that_is_gone_loses_its_session_and_keeps_its_permits(engine: Engine) -> None:
     limits = [("", 0, 0, 1, 0)]  # one job may run
-    await engine.limits.take_permits("q", "b", 1, 60_000, limits, [0])
+    await engine.part(JobParts).limits.take_permits("q", "b", 1, 60_000, limits, [0])
     await close(engine, "b")
     sighting = await check(engine, "a")
     assert sighting.absent_ids == ("b",)
     await engine.presence.remove_gone("q", sighting.era, ["a", "b"])
     assert await list_members(engine) == ["a"]
-    grants, _ = await engine.limits.take_permits("q", "a", 1, 60_000, limits, [0])
+    grants, _ = await engine.part(JobParts).limits.take_permits("q", "a", 1, 60_000, limits, [0])
     assert grants == [False]
     assert not (await check(engine, "a")).has_peers
 

@@ -14,6 +14,7 @@ from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health.expiry import Expiry
 from redbroker.engine.log.offset_ranges import take_resend_lease
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.settings.config import Settings
 from tests.engine.health.test_pressure import put
 from tests.engine.transactions.test_markers import TransactionalProducer
@@ -95,9 +96,9 @@ async def look(engine: Engine, server: Server) -> None:
 
 
 async def test_a_hash_ends_at_its_time_and_leaves_nothing(engine: Engine, server: Server) -> None:
-    await engine.results.store("short", b"=", 1)
-    await engine.results.register("short", "q", b"{}", 0, topic="")  # a late sender does not prolong it
-    await engine.results.store("long", b"=", 3_600_000)
+    await engine.part(JobParts).results.store("short", b"=", 1)
+    await engine.part(JobParts).results.register("short", "q", b"{}", 0, topic="")  # a late sender does not prolong it
+    await engine.part(JobParts).results.store("long", b"=", 3_600_000)
     await asyncio.sleep(0.002)
     await look(engine, server)
     assert server.command("KEYS", "rb:{r:*") == server.command("ZRANGE", DEADLINES, 0, -1) == [b"rb:{r:long}:result"]
@@ -107,7 +108,7 @@ async def test_a_hash_ends_at_its_time_and_leaves_nothing(engine: Engine, server
 
 @pytest.mark.parametrize("change", [("HSET", "cancel", 1), ("HSET", "version", 2), ("HSET", "id", 3), ("EXPIRE", 99)])
 async def test_a_hash_that_has_changed_since_then_stays(engine: Engine, server: Server, change: tuple) -> None:
-    await engine.results.store("j", b"=", 1)
+    await engine.part(JobParts).results.store("j", b"=", 1)
     server.command(change[0], "rb:{r:j}:result", *change[1:])
     await asyncio.sleep(0.002)
     await look(engine, server)
@@ -118,6 +119,6 @@ async def test_a_change_during_a_look_is_not_forgotten(engine: Engine, server: S
     expiry = Expiry(engine.storage, engine.pressure, "rb")
     server.command("ZADD", DEADLINES, 0, "rb:{r:j}:result")
     claim, name = await expiry._change_deadlines(claim_max=1)
-    await engine.results.store("j", b"=")
+    await engine.part(JobParts).results.store("j", b"=")
     await expiry._change_deadlines(name, claim, 0)
     assert server.command("ZRANGE", DEADLINES, 0, -1) == [name]

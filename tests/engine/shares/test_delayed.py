@@ -16,6 +16,7 @@ from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares import reader
 from redbroker.engine.shares.delayed import NewRecord, new_id
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.schedules import Schedule
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -266,15 +267,15 @@ async def test_a_full_redis_takes_no_new_records_but_lets_members_work(valkey: S
         ann = Member(engine, topic)
         for number in range(3):
             assert await add(engine, topic, number, 1 + number)
-        await engine.schedules.store(topic, "tick", Schedule("every 1", 1, a_record(3)))
+        await engine.part(JobParts).schedules.store(topic, "tick", Schedule("every 1", 1, a_record(3)))
         valkey.command("CONFIG", "SET", "maxmemory", "1mb")
         try:
             await engine.pressure.check()
             with pytest.raises(KafkaError, match=r"memory\.refuse\.share"):
                 await add(engine, topic, 4, 1000)
             with pytest.raises(KafkaError, match=r"memory\.refuse\.share"):
-                await engine.schedules.store(topic, "tock", Schedule("every 1", 1, a_record(3)))
-            assert await engine.schedules.delete(topic, "tick", id=new_id())
+                await engine.part(JobParts).schedules.store(topic, "tock", Schedule("every 1", 1, a_record(3)))
+            assert await engine.part(JobParts).schedules.delete(topic, "tick", id=new_id())
             assert await ann.next() == [0, 1, 2]
             await ann.say("release", 0)
             assert await ann.next() == [0]

@@ -120,7 +120,7 @@ async def test_add_and_transactions_of_handlers_are_refused_without_the_api_for_
             await until(lambda: len(outcomes) == 2, 30)
         # The stop has committed the transactions, which need the API.
         has_api = Brokers.has_api
-        monkeypatch.setattr(Brokers, "has_api", lambda self, name: "delayed" not in name and has_api(self, name))
+        monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "produce_delayed" and has_api(self, api))
         async with service.app:
             with pytest.raises(DeliveryError, match="Apache Kafka has none"):
                 commit_delayed(service, engine, "bob:overdue")

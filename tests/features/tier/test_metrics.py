@@ -7,8 +7,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.server import serving
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import serving
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy, put, read_all
 

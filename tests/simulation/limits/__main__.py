@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from redbroker.broker.api import load_apis
+from redbroker.cli.wiring import load_apis
 from tests.simulation.failing.checker import FailingChecker
 from tests.simulation.failing.program import draw_failing_program
 from tests.simulation.failing.run import FailingRun

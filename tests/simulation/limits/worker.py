@@ -6,10 +6,11 @@ from typing import Any
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.broker.connections.connection import ClientConnection
-from redbroker.broker.server import SCRATCH_BYTES, Server
+from redbroker.broker.server import SCRATCH_BYTES
 from redbroker.settings.config import Settings
 from tests.simulation.processes import Process
 from tests.simulation.world import URL
+from tests.support.kafka_port import create_server
 
 WORKER = "worker"
 WORKER_URL = f"kafka://{WORKER}:9092"
@@ -29,7 +30,7 @@ class Worker:
         """Serve until the end of the run, with these further settings."""
         settings = Settings(storage_url=URL, replicas=0, **options)
         async with open_engine(settings) as engine:
-            self._server = Server(engine, settings)
+            self._server = create_server(engine, settings)
             await engine.security.load()
             await engine.workers.register(WORKER, 9092)
             self.is_ready = True

@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 from redbroker import RedBroker, Retry
-from redbroker.broker.api import load_apis
+from redbroker.cli.wiring import load_apis
 from tests.simulation.limits.base_run import BaseRun, wait_until
 from tests.simulation.limits.history import History
 from tests.simulation.repeatable import make_repeatable

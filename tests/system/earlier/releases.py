@@ -44,6 +44,17 @@ EDITS = {
     # Inner names that have changed.
     "from redbroker.app.earlier_attributes import ATTRIBUTES": "ATTRIBUTES = {}",
     "from redbroker.django_tasks.framework import tasks": "from django import tasks",
+    "from redbroker.broker.api import load_apis": "from redbroker.cli.wiring import load_apis",
+    "import Api, load_apis": "import Api; from redbroker.cli.wiring import load_apis",
+    # The Kafka port gets the features as an argument.
+    "from redbroker.broker.server ": (
+        "from redbroker.cli.wiring import BROKER_EXTENSIONS; from redbroker.broker.server "
+    ),
+    "Server(engine, settings)": "Server(engine, settings, BROKER_EXTENSIONS)",
+    "serving(engine, given)": "serving(engine, given, BROKER_EXTENSIONS)",
+    "serving(engine, Settings(**options))": "serving(engine, Settings(**options), BROKER_EXTENSIONS)",
+    "self.client_id, **fields))": "self.client_id, **fields), BROKER_EXTENSIONS.apis)",
+    "self._frames.get())[4:])": "self._frames.get())[4:], BROKER_EXTENSIONS.apis)",
 }
 """Strings that are replaced in the folder `tests` of the release. Its examples and its manual are never edited.
 

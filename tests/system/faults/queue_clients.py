@@ -35,6 +35,7 @@ from redbroker.engine.shares.shares import (
     ShareRules,
     ShareState,
 )
+from redbroker.features.jobs.app.stores import create_queue_store
 from redbroker.features.jobs.remote.reader import WorkerReader
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
@@ -131,7 +132,9 @@ async def one_delayed(place: Place, engine: Any, topic: Topic, partition: int) -
     if place.direct:
         add = partial(engine.delayed.add, topic, partition, JOBS, batch, due_ms, id=id, unique=key)
     else:
-        add = partial(engine.queue_store(JOBS, DELIVERY_S).add, topic, partition, id, batch, due_ms, 0, key, False)
+        add = partial(
+            create_queue_store(engine, JOBS, DELIVERY_S).add, topic, partition, id, batch, due_ms, 0, key, False
+        )
     deadline = time.monotonic() + DELIVERY_S
     again = random.random() < REPEATED
     while True:

@@ -9,6 +9,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.interface import require_redis
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.features.jobs.storage.job_sets import SetMember
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.support.queue_calls import ID, MEMBER_BATCH
 from tests.support.virtual_redis import VirtualRedis
@@ -117,12 +118,16 @@ async def _leave_sets(redis: VirtualRedis) -> None:
         engine = require_redis(connection.engine)
         topic = engine.topics.all()[name]
         for kind, id in SET_IDS.items():
-            await engine.job_sets.open(topic, id, a_batch(DUE.encode()), final="f", creator="", unique="", keep_ms=1)
+            await engine.part(JobParts).job_sets.open(
+                topic, id, a_batch(DUE.encode()), final="f", creator="", unique="", keep_ms=1
+            )
             batch = MEMBER_BATCH if kind == "unsent_set" else secret_call
-            await engine.job_sets.add(topic, id, [SetMember(ID, name, name, due_ms=0, delay_ms=0, batch=batch)])
+            await engine.part(JobParts).job_sets.add(
+                topic, id, [SetMember(ID, name, name, due_ms=0, delay_ms=0, batch=batch)]
+            )
             if kind != "open_set":
-                await engine.job_sets.close(topic, id, total=1)
-        await engine.job_sets.mark_sent(topic, SET_IDS["running_set"], [1])
+                await engine.part(JobParts).job_sets.close(topic, id, total=1)
+        await engine.part(JobParts).job_sets.mark_sent(topic, SET_IDS["running_set"], [1])
 
 
 async def _produce_records(redis: VirtualRedis) -> None:

@@ -13,12 +13,12 @@ import pytest
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.background import TaskSet
-from redbroker.broker.server import Server
 from redbroker.client.remote.channel import Channel
 from redbroker.console.access import build_user_headers
 from redbroker.console.hosting.serving import open_application
 from redbroker.security.acls import AclBinding
 from redbroker.settings.config import Settings
+from tests.support.kafka_port import create_server
 from tests.support.queue_calls import Team
 from tests.support.remote_engines import Loopback
 from tests.support.virtual_redis import VirtualRedis
@@ -59,7 +59,7 @@ class Stage:
         async with open_engine(self._settings) as self._engine:
             await self._engine.security.change(acls={acl.pack(): "" for acl in acls})
             await self._engine.workers.register("127.0.0.1", 1)
-            self._server = Server(self._engine, self._settings)
+            self._server = create_server(self._engine, self._settings)
             self._connections = TaskSet()
             try:
                 yield

@@ -16,6 +16,7 @@ import sqlalchemy
 from redbroker import Job, RedBroker, outbox_tables
 from redbroker.engine import Engine
 from redbroker.features.jobs.storage.limits import Limit
+from redbroker.features.jobs.storage.parts import JobParts
 from tests.system.stored.apps import IN_2100, KEPT, until
 from tests.system.stored.cluster import WAIT_S
 
@@ -105,7 +106,9 @@ async def begin(storage: str, engine: Engine, folder: Path) -> None:
     tables.create_all(service.database)
 
     async def is_parked() -> bool:
-        states = await engine.limits.load_states(QUEUE, [engine.topics.all()[QUEUE]], {"print": Limit(per_key_max=1)})
+        states = await engine.part(JobParts).limits.load_states(
+            QUEUE, [engine.topics.all()[QUEUE]], {"print": Limit(per_key_max=1)}
+        )
         return any(state.waiting for state in states)
 
     async with service.app:

@@ -8,6 +8,7 @@ from typing import Any
 
 from redbroker import Admin, Job, RedBroker, Retry
 from redbroker.engine import Engine
+from redbroker.features.jobs.storage.parts import JobParts
 from tests.system.stored.apps import KEPT, until
 from tests.system.stored.cluster import WAIT_S
 
@@ -55,7 +56,7 @@ async def begin(storage: str, engine: Engine) -> None:
     service = Service(storage, is_broken=True)
 
     async def are_waiting() -> bool:
-        states = await engine.limits.load_states(QUEUE, [engine.topics.all()[QUEUE]])
+        states = await engine.part(JobParts).limits.load_states(QUEUE, [engine.topics.all()[QUEUE]])
         is_parked = any(state.function == "report" and state.waiting for state in states)
         return is_parked and (await booking.status()).state == "retrying"
 

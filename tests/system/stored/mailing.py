@@ -11,6 +11,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.engine import Engine
 from redbroker.engine.health.expiry import Expiry
 from redbroker.features.jobs.admin import queues
+from redbroker.features.jobs.storage.parts import JobParts
 from tests.system.stored.apps import IN_2100, KEPT, until
 from tests.system.stored.cluster import WAIT_S
 
@@ -109,7 +110,7 @@ async def finish(storage: str, engine: Engine, folder: Path) -> dict[str, Any]:
 
     async def is_deleted() -> bool:
         await Expiry(engine.storage, engine.pressure, engine.settings.key_prefix).round()  # else once a minute
-        return await engine.results.read(ending) is None
+        return await engine.part(JobParts).results.read(ending) is None
 
     async def are_sent() -> bool:
         return all([await jobs[name].status() for name in ("added", "delayed")])

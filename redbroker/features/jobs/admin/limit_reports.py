@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict
 
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
+from redbroker.features.jobs.storage.parts import JobParts
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -49,7 +50,7 @@ async def load_limits(engine: Engine, queue: str) -> list[LimitRow]:
     common_limits = _choose_common_limits(member_limits)
     names = (queue, f"{queue}.high", f"{queue}.low")
     topics = [topic for topic in map(engine.topics.get, names) if topic is not None]
-    states = await engine.limits.load_states(queue, topics, common_limits)
+    states = await engine.part(JobParts).limits.load_states(queue, topics, common_limits)
     differing_counts = {}
     for function, limit in common_limits.items():
         agreeing_count = sum(limits.get(function) == limit for limits in member_limits)

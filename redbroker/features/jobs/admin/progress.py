@@ -11,6 +11,7 @@ from redbroker.features.jobs.rules.records import GENERATED_ID
 from redbroker.features.jobs.storage.activity import build_record_key
 from redbroker.features.jobs.storage.emptying import load_emptied_spans
 from redbroker.features.jobs.storage.listing import classify_in_flight
+from redbroker.features.jobs.storage.parts import JobParts
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -71,7 +72,7 @@ async def _load_record(engine: Engine, group: str, topic: Topic, record: NamedRe
         status_by_id, _ = await engine.delayed.find(RecordLocation(topic, partition, job_id), group)
         if status_by_id == "cancelled":
             row["state"] = "cancelled"
-        job = await engine.results.read(job_id, queue=group)
+        job = await engine.part(JobParts).results.read(job_id, queue=group)
         if job is not None and job.queue == group:
             _add_result(row, job)
     return row

@@ -24,6 +24,7 @@ from redbroker.engine.metadata.configs import list_queue_topics
 from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.admin.limit_reports import LimitRow, count_running, load_limits
 from redbroker.features.jobs.admin.set_reports import SetRow, list_sets
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import iter_records
 
@@ -324,7 +325,7 @@ async def _load_schedules(engine: Engine, topics: Collection[Topic]) -> list[Sch
 
     rows: list[ScheduleRow] = []
     for topic in topics:
-        schedules = await engine.schedules.load_all(topic)
+        schedules = await engine.part(JobParts).schedules.load_all(topic)
         for name, schedule in sorted(schedules.items()):
             every, tz = split_timetable(schedule.text)
             rows.append({"name": name, "topic": topic.name, "every": every, "tz": tz, "next_ms": schedule.next_ms})

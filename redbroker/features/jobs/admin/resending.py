@@ -15,6 +15,7 @@ from redbroker.client.remote.brokers import raise_if_error
 from redbroker.engine.metadata.configs import list_priority_topics, queue_of
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.features.jobs.admin.queues import list_queue_names
+from redbroker.features.jobs.apis import CALL_QUEUES
 from redbroker.features.jobs.rules.records import (
     GENERATED_ID,
     ID_HEADER,
@@ -27,6 +28,7 @@ from redbroker.features.jobs.rules.records import (
 )
 from redbroker.features.jobs.rules.set_ids import is_final_job as is_final_job
 from redbroker.features.jobs.storage.origin import Origin
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.wire.records import Record, build_batch
 
@@ -65,7 +67,7 @@ async def send_over_redis(
     failed_result = None
     needs_status = False
     if wants_result(record) and GENERATED_ID.fullmatch(old_id):
-        result = await engine.results.read(old_id)
+        result = await engine.part(JobParts).results.read(old_id)
         if result and result.queue == history.group == queue and result.has_failed:
             failed_result = result
         # A set outlives the status of its jobs, and learns only from a status that one of them waits again.
@@ -85,7 +87,8 @@ async def send_over_redis(
 
     if failed_result:  # set the stored result back to waiting, with the job's new location
         origin = Origin.from_state(failed_result).with_location(location)._replace(due_ms=0)
-        reopen_result = partial(engine.results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
+        results = engine.part(JobParts).results
+        reopen_result = partial(results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
         await call_with_retries(reopen_result, DELIVERY_TIMEOUT_S)
     elif needs_status:
         await _register(engine, queue, record, location._replace(id=old_id))
@@ -97,7 +100,7 @@ async def _register(engine: Engine, queue: str, job: Record, location: RecordLoc
     origin = Origin(keep_ms=read_result_keep_ms(job)).with_location(location)
     with contextlib.suppress(ValueError):
         origin = origin._replace(function=parse_function_name(job.value))
-    register = partial(engine.results.register, location.id, queue, origin.pack(), delay_ms=0)
+    register = partial(engine.part(JobParts).results.register, location.id, queue, origin.pack(), delay_ms=0)
     await call_with_retries(partial(register, topic=origin.topic), DELIVERY_TIMEOUT_S)
 
 
@@ -153,7 +156,7 @@ async def send_unique_through_port(cluster: ThroughPort, dead_letter: DeadLetter
     }
 
     async def add() -> Any:
-        response = raise_if_error(await cluster.connection.ask("call_queues", calls=[call]))
+        response = raise_if_error(await cluster.connection.ask(CALL_QUEUES, calls=[call]))
         [result] = response.results
         return raise_if_error(result)
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.engine.loads import limit_page_bytes
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import iter_records
 
@@ -74,8 +75,8 @@ async def list_sets(engine: Engine, queue: str, topics: Collection[Topic]) -> tu
 
     sets: list[tuple[Topic, StoredSet]] = []
     for topic in topics:
-        first_sets = await engine.job_sets.load_first(topic, SEARCHED_SETS_MAX)
-        last_sets = await engine.job_sets.load_last(topic, SETS_MAX + 1)
+        first_sets = await engine.part(JobParts).job_sets.load_first(topic, SEARCHED_SETS_MAX)
+        last_sets = await engine.part(JobParts).job_sets.load_last(topic, SETS_MAX + 1)
         sets_by_id = {job_set.id: job_set for job_set in first_sets + last_sets}
         sets += [(topic, job_set) for job_set in sets_by_id.values()]
     sets.sort(key=lambda pair: pair[1].opened_ms)
@@ -106,7 +107,7 @@ async def load_set(engine: Engine, request: ReportRequest) -> SetPage | None:
     if location is None:
         return None
     topic, set_id = location
-    job_set = await engine.job_sets.read(topic, set_id.id)
+    job_set = await engine.part(JobParts).job_sets.read(topic, set_id.id)
     if job_set is None:
         return None
     members, next_after = await _find_members(engine, topic, job_set, int(after))
@@ -123,7 +124,7 @@ async def _find_members(
     members: list[SetMember] = []
     remaining_bytes = limit_page_bytes(PAGE_BYTES)
     while len(members) < unsuccessful_count:
-        chunk = await engine.job_sets.read_members(topic, job_set.id, "all", after, MEMBERS_AT_ONCE)
+        chunk = await engine.part(JobParts).job_sets.read_members(topic, job_set.id, "all", after, MEMBERS_AT_ONCE)
         if not chunk:
             break
         for member in chunk:
@@ -142,7 +143,7 @@ async def _load_set_row(engine: Engine, topic: Topic, set_id: SetId, job_set: St
     from redbroker.features.jobs.storage.listing import describe_call
 
     arguments = None
-    if job_set.state != "finished" and (batch := await engine.job_sets.load_final(topic, job_set.id)):
+    if job_set.state != "finished" and (batch := await engine.part(JobParts).job_sets.load_final(topic, job_set.id)):
         _, arguments = describe_call(next(iter_records(batch)).value)
     return {
         "id": str(set_id),

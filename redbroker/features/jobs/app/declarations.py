@@ -15,6 +15,7 @@ from redbroker.features.jobs.app.options import LOCK_MS_MIN, QueueOptions, check
 from redbroker.features.jobs.app.part import QueuesPart
 from redbroker.features.jobs.app.queue import Queue
 from redbroker.features.jobs.app.sent_job import SentJob
+from redbroker.features.jobs.app.stores import preload_queue_stores
 from redbroker.features.jobs.app.worker import check_on_failure
 from redbroker.features.jobs.rules.option_levels import ResolvedOptions, check_level, resolve_declaration
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.listing import Declaration
     from redbroker.app.hosting.instance import Instance
 
-__all__ = ["OnFailure", "Queue", "SentJob", "declare_queue", "get_queues"]
+__all__ = ["OnFailure", "Queue", "SentJob", "declare_queue", "get_queues", "preload_queue_stores"]
 
 
 class DeclaredQueues:

@@ -33,9 +33,14 @@ class QueuesPart(Part):
         self._queues = queues
 
     def import_runners(self) -> None:
-        """Import what lists the types of jobs. With a worker, also import the runner, and what a job may need."""
+        """Import what lists the types of jobs, and what the engine needs if it has to clean up queues.
+
+        With a worker, also import the runner, and what a job may need.
+        """
         if self._declared.has_work:
             import_module("redbroker.features.jobs.app.listing")
+            import_module("redbroker.features.jobs.storage.cancelled_jobs")
+            import_module("redbroker.features.jobs.storage.finished")
         if self._workers:
             import_module("redbroker.features.jobs.app.runner")
             import_module("redbroker.features.jobs.app.own_process")

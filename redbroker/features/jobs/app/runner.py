@@ -54,6 +54,7 @@ from redbroker.features.jobs.app.stores import get_queue_store
 from redbroker.features.jobs.app.worker import ONLY
 from redbroker.features.jobs.rules.records import RESERVED_HEADERS
 from redbroker.features.jobs.storage.limits import WHOLE_QUEUE, Limit
+from redbroker.features.jobs.storage.parts import JobParts
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
@@ -531,7 +532,7 @@ class QueueRunner(Runner):
         # moves during this loop is not missed.
         for topic, partition in membership.partitions:
             if partition == 0:  # the schedules of a topic are stored in partition 0
-                schedules = await engine.schedules.load_all(topic)
+                schedules = await engine.part(JobParts).schedules.load_all(topic)
                 due_times_ms += [schedule.next_ms for schedule in schedules.values()]
             share = engine.shares.of(topic, partition, self.queue.name)
             # With these arguments, the call locks no job and only returns the state.

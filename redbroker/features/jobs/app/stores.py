@@ -3,7 +3,9 @@
 import math
 from typing import TYPE_CHECKING, cast
 
+from redbroker.base.late_module import LateModule
 from redbroker.engine import Engine
+from redbroker.engine.storage_url import is_kafka
 from redbroker.features.jobs.storage.changes import STORE_TIMEOUT_S
 from redbroker.features.jobs.storage.keys import ResultKeys
 from redbroker.features.jobs.storage.redis_store import RedisStore
@@ -13,7 +15,10 @@ if TYPE_CHECKING:
     from redbroker.client.remote.engine import RemoteEngine
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.storage import Address
+    from redbroker.features.jobs.remote import parts as remote_parts
     from redbroker.features.jobs.storage.store import QueueStore
+else:
+    remote_parts = LateModule("redbroker.features.jobs.remote.parts")
 
 
 def get_queue_store(sender: Sender, queue: str) -> QueueStore:
@@ -29,7 +34,17 @@ def create_queue_store(engine: ClientEngine, queue: str, timeout_s: float) -> Qu
     """Return the store of a queue in an engine. It repeats a change that fails for `timeout_s`."""
     if isinstance(engine, Engine):
         return RedisStore(engine, queue, timeout_s)
-    return cast("RemoteEngine", engine).queue_store(queue, timeout_s)
+    parts = cast("RemoteEngine", engine).part(remote_parts.RemoteJobParts)
+    return parts.create_store(queue, timeout_s)
+
+
+def preload_queue_stores(storage_url: str) -> None:
+    """Import what queues need with a `kafka://` URL. Call it before any timeout runs, which a slow disk could use up.
+
+    What they need on Redis is imported with this module.
+    """
+    if is_kafka(storage_url):
+        remote_parts.preload_share_group_apis()
 
 
 def uses_workers(sender: Sender) -> bool:

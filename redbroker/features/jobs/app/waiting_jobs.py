@@ -30,6 +30,7 @@ from redbroker.features.jobs.storage.delayed_jobs import StoreCall, note_delayed
 from redbroker.features.jobs.storage.early_registration import EarlyRegistration
 from redbroker.features.jobs.storage.option_rules import SCHEDULES_MAX
 from redbroker.features.jobs.storage.origin import Origin
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from redbroker.features.jobs.storage.repeated import BACKOFF_S, call_with_retries
 from redbroker.features.jobs.storage.store import JOBS_PER_CALL_MAX
@@ -235,9 +236,10 @@ class WaitingJobs:
         engine = self._sender.engine
         if not isinstance(engine, Engine) or topic in engine.log.followers:
             return None
-        if not engine.results.can_register_appended or self._sender.config.acks == 0:
+        results = engine.part(JobParts).results
+        if not results.can_register_appended or self._sender.config.acks == 0:
             return None
-        registration = EarlyRegistration(engine.results, self._options.name, job_id, origin)
+        registration = EarlyRegistration(results, self._options.name, job_id, origin)
         engine.log.followers[topic] = registration.follow
         return registration
 

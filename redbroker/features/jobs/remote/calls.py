@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 from pydantic_core import to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.broker.api import Api
 from redbroker.client.remote.brokers import is_lost, raise_if_error
+from redbroker.features.jobs.apis import CALL_QUEUES
 from redbroker.features.jobs.storage.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
 from redbroker.features.jobs.storage.store import ResultDroppedError
 
@@ -54,7 +56,7 @@ class QueueCalls:
         self._failed_worker: Address | None = None
         self._queued_calls: dict[str, deque[QueuedCall]] = {}  # by connection, while a task sends on it
 
-    async def send_request(self, api: str, **fields: Any) -> Any:
+    async def send_request(self, api: Api, **fields: Any) -> Any:
         """Send a request to the chosen worker, and return its response or raise its error.
 
         If the worker is lost, this raises a retriable KafkaError, and the next request goes to another.
@@ -127,7 +129,7 @@ class QueueCalls:
                 in_flight = _take_calls_for_request(queued)
                 try:
                     calls = [call for call, _ in in_flight]
-                    response = await self.send_request("call_queues", connection_name=connection_name, calls=calls)
+                    response = await self.send_request(CALL_QUEUES, connection_name=connection_name, calls=calls)
                     results = response.results
                 except Exception as error:
                     results = [error] * len(in_flight)

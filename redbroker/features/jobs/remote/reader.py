@@ -18,6 +18,7 @@ from redbroker.engine.shares.shares import (
     ShareRules,
 )
 from redbroker.engine.shares.spans import NEXT_OFFSET
+from redbroker.features.jobs.apis import LOCK_JOBS
 from redbroker.features.jobs.storage.store import IN_FLIGHT_MAX, OnDead, Partitions
 from redbroker.wire.records import read_header
 
@@ -175,7 +176,7 @@ class WorkerReader:
                 {"topic_id": topic.id, "partition": partition, "known_offset": offset, "known_epoch": epoch}
             )
         return await self._calls.send_request(
-            "lock_jobs",
+            LOCK_JOBS,
             connection_name=self._member_id,
             queue=self._queue,
             member_id=self._member_id,

@@ -9,6 +9,7 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
+from redbroker.features.jobs.apis import WAIT_FOR_RESULT
 
 if TYPE_CHECKING:
     from redbroker.features.jobs.remote.calls import QueueCalls
@@ -43,13 +44,13 @@ class ResultWaits:
         """
         brokers = self._calls.brokers
         now_s = asyncio.get_running_loop().time
-        if not self._free_names or now_s() < self._paused_until_s or not brokers.has_api("wait_for_result"):
+        if not self._free_names or now_s() < self._paused_until_s or not brokers.has_api(WAIT_FOR_RESULT):
             return Waited()
         connection_name = self._free_names.pop()
         try:
             async with asyncio.timeout(wait_s + LATE_S):
                 response = await self._calls.send_request(
-                    "wait_for_result",
+                    WAIT_FOR_RESULT,
                     connection_name=connection_name,
                     wait_s=wait_s,
                     queue=queue,

@@ -9,6 +9,7 @@ from pydantic import Field, TypeAdapter
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
 from redbroker.features.jobs.storage.option_rules import SCHEDULES_MAX, find_worker_error
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.store import (
     SPAN_MS_MAX,
     BoundedString,
@@ -86,7 +87,7 @@ async def check_schedule(topic: Topic, name: str, times: str, ctx: RequestContex
     """
     if not times.expandtabs().isprintable():
         raise ValueError("The times of a schedule are one line.")
-    schedules = ctx.engine.schedules
+    schedules = ctx.engine.part(JobParts).schedules
     if await schedules.count(topic) >= SCHEDULES_MAX and not await schedules.find(topic, name):
         raise KafkaError(
             ErrorCode.POLICY_VIOLATION,

@@ -18,49 +18,18 @@ from time import monotonic
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.quotas import Timed
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import format_error_message
 from redbroker.engine.log.log import gather_results
+from redbroker.features.jobs.apis import CALL_QUEUES
 from redbroker.features.jobs.requests.calls import LOADING_CALLS, run_call
 from redbroker.features.jobs.storage.call_format import CALLS_MAX, CONSUMING_CALLS, JSON_BYTES_MAX
 from redbroker.features.jobs.storage.store import ResultDroppedError
-from redbroker.security.permissions import ERRORS, Permission
+from redbroker.security.permissions import ERRORS
 from redbroker.security.quotas import CONSUMER_BYTES, REQUEST_TIME
 
-API = api(
-    key=21_062,
-    name="CallQueues",
-    versions="0",
-    flexible="0+",
-    resource_permissions=(
-        Permission.READ_GROUP,
-        Permission.READ_TOPIC,
-        Permission.WRITE_TOPIC,
-        Permission.DESCRIBE_TOPIC,
-        Permission.DESCRIBE_CONFIGS_GROUP,
-        Permission.ALTER_CONFIGS_GROUP,
-    ),
-    request="""
-        calls              []
-            queue          str
-            call           str
-            topic_id       uuid
-            arguments      bytes
-            data           records
-    """,
-    response="""
-        throttle_time_ms   i32
-        error_code         i16
-        error_message      str  0+  ?0+ =null
-        results            []
-            error_code     i16
-            error_message  str  0+  ?0+ =null
-            json           bytes
-    """,
-)
-Result = API.response.struct("results")
+Result = CALL_QUEUES.response.struct("results")
 
 LIMITED_CALLS = (
     "read",
@@ -85,7 +54,7 @@ BEGIN_WINDOW_S = 0.1
 """Calls that wait for a semaphore can begin for so long after the first of them."""
 
 
-@API
+@CALL_QUEUES
 async def call_queues(request: Any, ctx: RequestContext) -> Any:
     """Run the calls of a request concurrently, and return the result or the error of each, in their order."""
     if len(request.calls) > CALLS_MAX or sum(len(call.arguments) for call in request.calls) > JSON_BYTES_MAX:
@@ -135,4 +104,4 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
             return Result(json=json)
 
     results = await gather_results(map(run_within_limits, request.calls))
-    return API.Response(results=results)
+    return CALL_QUEUES.Response(results=results)

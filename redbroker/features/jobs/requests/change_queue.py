@@ -10,43 +10,19 @@ from contextlib import nullcontext
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.load_quotas import limit_and_charge
 from redbroker.engine.loads import count_load
 from redbroker.features.jobs.admin.queues import PERMISSIONS, list_required_permissions
+from redbroker.features.jobs.apis import CHANGE_QUEUE
 from redbroker.features.jobs.requests.permissions import require_queue_permissions
-from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 
-API = api(
-    key=21_061,
-    name="ChangeQueue",
-    versions="0",
-    flexible="0+",
-    resource_permissions=(
-        Permission.READ_GROUP,
-        Permission.READ_TOPIC,
-        Permission.WRITE_TOPIC,
-        Permission.ALTER_CONFIGS_GROUP,
-    ),
-    request="""
-        queue             str
-        change            str
-        job               str
-    """,
-    response="""
-        throttle_time_ms  i32
-        error_code        i16
-        error_message     str  0+  ?0+ =null
-        outcome           str
-    """,
-)
 QUOTAS = {"cancel": CONSUMER_BYTES, "empty": CONSUMER_BYTES, "run": PRODUCER_BYTES, "retry": CONSUMER_BYTES}
 """The changes that load jobs, and the quota for which these count."""
 
 
-@API
+@CHANGE_QUEUE
 async def change_queue(request: Any, ctx: RequestContext) -> Any:
     """Check the permissions, make a change to a job queue (such as pause or cancel), and return its outcome.
 
@@ -66,4 +42,4 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
         # `job` is the name of a job. The client chooses its length, so it counts for the quota like loaded bytes.
         count_load(len(request.job))
         outcome = await ctx.cluster.change_queue(request.queue, request.change, request.job)
-        return API.Response(outcome=outcome)
+        return CHANGE_QUEUE.Response(outcome=outcome)

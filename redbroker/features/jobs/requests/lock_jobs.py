@@ -13,65 +13,21 @@ from typing import Any
 
 from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
-from redbroker.broker.api import api
+from redbroker.broker.error_messages import format_error_message
 from redbroker.broker.request_context import Draining, RequestContext
-from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.share_acknowledgements import check_member
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.rules.share_group import ShareGroup
 from redbroker.engine.shares.reader import Delivery, ShareReader
 from redbroker.engine.shares.shares import ShareLimits, ShareRules
+from redbroker.features.jobs.apis import LOCK_JOBS
 from redbroker.features.jobs.requests.permissions import MEMBER_PERMISSIONS, find_queue_topic, require_queue_permissions
 from redbroker.features.jobs.storage.store import IN_FLIGHT_MAX, OnDead
 from redbroker.security.quotas import CONSUMER_BYTES
 from redbroker.wire.records import with_offset
 
-API = api(
-    key=21_063,
-    name="LockJobs",
-    versions="0",
-    flexible="0+",
-    resource_permissions=MEMBER_PERMISSIONS,
-    delayable=True,
-    request="""
-        queue                 str
-        member_id             str
-        lock_ms               i64
-        attempts_max          i32
-        in_flight_max         i32
-        alone_from            i32
-        new_first             bool
-        max_records           i32
-        max_bytes             i32
-        max_wait_ms           i32
-        partitions            []
-            topic_id          uuid
-            partition         i32
-            known_offset      i64  0+  =-1
-            known_epoch       i32  0+  =-1
-        firm_from             i32  0+  #0
-    """,
-    response="""
-        throttle_time_ms      i32
-        error_code            i16
-        error_message         str  0+  ?0+ =null
-        unread                i64
-        oldest_ms             i64  0+  =-1
-        partitions            []
-            error_code        i16
-            error_message     str  0+  ?0+ =null
-            uses_known        bool
-            records           records
-            ranges            []
-                first_offset  i64
-                last_offset   i64
-                attempts      i32
-                expired       bool
-                dead          bytes
-    """,
-)
-Result = API.response.struct("partitions")
-Range = API.response.struct("partitions.ranges")
+Result = LOCK_JOBS.response.struct("partitions")
+Range = LOCK_JOBS.response.struct("partitions.ranges")
 
 UNKNOWN = -1
 RECORDS_MAX = 20_000
@@ -80,7 +36,7 @@ READERS_MAX = 4
 """A connection keeps its last readers, so that the cached state of their partitions is not freed."""
 
 
-@API
+@LOCK_JOBS
 async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
     """Lock jobs of a queue for a member, and return them. The response also counts the unread jobs.
 
@@ -100,7 +56,7 @@ async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
 
     reader = build_reader(request, ctx, add_dead_ranges)
     if quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):
-        return API.Response(unread=UNKNOWN, partitions=list(results.values()))
+        return LOCK_JOBS.Response(unread=UNKNOWN, partitions=list(results.values()))
     if request.max_records > 0:
         max_records = min(request.max_records, RECORDS_MAX)
         max_bytes = max(1, min(request.max_bytes, BYTES_MAX, ctx.settings.fetch_bytes_max))
@@ -117,7 +73,7 @@ async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
         require_queue_permissions(ctx, MEMBER_PERMISSIONS, request.queue)  # they may have changed during the wait
     else:
         await reader.refresh_backlog(partitions)
-    response = API.Response(
+    response = LOCK_JOBS.Response(
         unread=reader.unread, oldest_ms=reader.oldest_ms or UNKNOWN, partitions=list(results.values())
     )
     keep_reader(reader, partitions, ctx)

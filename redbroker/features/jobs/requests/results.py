@@ -21,6 +21,7 @@ from redbroker.features.jobs.rules.records import digest
 from redbroker.features.jobs.storage.changes import QueueChanges
 from redbroker.features.jobs.storage.keys import ResultKeys
 from redbroker.features.jobs.storage.origin import Origin
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.results import NotOpenError, second_id
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class QueueResults:
     def __init__(self, ctx: RequestContext, queue: str) -> None:
         self._ctx = ctx
         self._queue = queue
-        self._results = ctx.engine.results
+        self._results = ctx.engine.part(JobParts).results
         self.skip_reason: str | None = None
         """Why a change was skipped, if one was."""
 

@@ -36,6 +36,7 @@ from redbroker.features.jobs.rules.records import (
 from redbroker.features.jobs.rules.set_ids import SetId
 from redbroker.features.jobs.storage.batches import decode_job_batches
 from redbroker.features.jobs.storage.origin import Origin, encode_no_result
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.features.jobs.storage.scheduled_jobs import send_scheduled_job
 from redbroker.wire.records import build_batch, iter_records, read_header, read_payload
@@ -97,9 +98,10 @@ class QueueChanges:
         self, engine: Engine, queue: str, timeout_s: float = STORE_TIMEOUT_S, results: Results | None = None
     ) -> None:
         self._engine = engine
+        self._parts = engine.part(JobParts)
         self._queue = queue
         self._timeout_s = timeout_s
-        self._results = results or engine.results
+        self._results = results or self._parts.results
 
     @property
     def topics(self) -> list[Topic]:
@@ -127,7 +129,7 @@ class QueueChanges:
         """
         if location := self.locate_set(name):
             topic, set_id = location
-            if await self._engine.job_sets.cancel(topic, set_id.id):
+            if await self._parts.job_sets.cancel(topic, set_id.id):
                 return "done"
         was_waiting = await self.cancel_unique(name, self.topics)
         outcomes = []
@@ -199,7 +201,7 @@ class QueueChanges:
             )
             if job_id:
                 has_cancelled |= await self._cancel_unstarted(topic, UNIQUE_PARTITION, unique, job_id)
-            unschedule = partial(self._engine.schedules.delete, topic, unique, id=new_id())
+            unschedule = partial(self._parts.schedules.delete, topic, unique, id=new_id())
             has_cancelled |= await call_with_retries(unschedule, self._timeout_s)
         return has_cancelled
 
@@ -332,7 +334,7 @@ class QueueChanges:
 
     async def run_now(self, name: str) -> Changed:
         """End the delay of the jobs with this name, or their backoff before a retry. A schedule sends one more job."""
-        schedules = self._engine.schedules
+        schedules = self._parts.schedules
         for topic in self.topics:
             # Sending fails if another process has changed the schedule since it was read. Then it is read again.
             while schedule := await schedules.find(topic, name):
@@ -469,7 +471,7 @@ class QueueChanges:
             return None
         result = value_or_raise(result_or_error)
         batches = result.batches[:1]
-        is_for_client = self._results is not self._engine.results  # each client has its own view of the results
+        is_for_client = self._results is not self._parts.results  # each client has its own view of the results
         if batches and is_for_client:
             try:
                 read_payload(batches[0].batch, read_header(batches[0].batch), CLIENT_BYTES_MAX)

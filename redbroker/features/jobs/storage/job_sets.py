@@ -1,4 +1,4 @@
-"""Sets of jobs, each with a final job: `engine.job_sets`. lua/lib/job_sets.lua describes what is stored.
+"""Sets of jobs, each with a final job: `JobParts.job_sets`. lua/lib/job_sets.lua describes what is stored.
 
     open ─► add ─► close ─► mark_sent ─► end_member, for each ─► finish: the final job is a delayed record
 

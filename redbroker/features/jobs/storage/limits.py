@@ -1,4 +1,4 @@
-"""The limits of queues and of their functions, across all processes: `engine.limits`.
+"""The limits of queues and of their functions, across all processes: `JobParts.limits`.
 
 `lua/take_permits.lua` describes the data. The limits come with each call, from the code of the process.
 """

@@ -7,6 +7,7 @@ from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.storage.changes import QueueChanges, replace_timestamp
 from redbroker.features.jobs.storage.job_sets import SETS_PARTITION
 from redbroker.features.jobs.storage.origin import Origin
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.store import JOBS_PER_CALL_MAX, split_members
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ class RedisSets:
     """The part of `RedisStore` for the job sets whose final jobs are in its queue."""
 
     _engine: Engine
+    _parts: JobParts
     _queue: str
     _changes: QueueChanges
 
@@ -35,7 +37,7 @@ class RedisSets:
         keep_ms: int,
         follows: str | None = None,
     ) -> str:
-        return await self._engine.job_sets.open(
+        return await self._parts.job_sets.open(
             topic,
             id,
             data,
@@ -47,48 +49,48 @@ class RedisSets:
         )
 
     async def add_members(self, topic: Topic, id: str, members: Sequence[NewMember], data: bytes) -> list[int]:
-        return await self._engine.job_sets.add(topic, id, split_members(members, data))
+        return await self._parts.job_sets.add(topic, id, split_members(members, data))
 
     async def close_set(self, topic: Topic, id: str, total: int) -> str:
-        stored_id = await self._engine.job_sets.close(topic, id, total)
+        stored_id = await self._parts.job_sets.close(topic, id, total)
         if total == 0:
             await self.send_final_job(topic, id)
         return stored_id
 
     async def read_unsent(self, topic: Topic, id: str) -> list[SetMember]:
-        members = await self._engine.job_sets.read_members(topic, id, "unsent", after=0, count=JOBS_PER_CALL_MAX)
+        members = await self._parts.job_sets.read_members(topic, id, "unsent", after=0, count=JOBS_PER_CALL_MAX)
         return [] if members and await self.is_set_held(topic, id) else members
 
     async def mark_sent(self, topic: Topic, id: str, numbers: Sequence[int]) -> None:
-        await self._engine.job_sets.mark_sent(topic, id, numbers)
+        await self._parts.job_sets.mark_sent(topic, id, numbers)
 
     async def read_set(self, topic: Topic, id: str) -> StoredSet | None:
-        return await self._engine.job_sets.read(topic, id)
+        return await self._parts.job_sets.read(topic, id)
 
     async def read_members(
         self, topic: Topic, id: str, selection: Selection, after: int, count: int
     ) -> list[SetMember]:
-        return await self._engine.job_sets.read_members(topic, id, selection, after, count)
+        return await self._parts.job_sets.read_members(topic, id, selection, after, count)
 
     async def cancel_set(self, topic: Topic, id: str) -> bool:
-        return await self._engine.job_sets.cancel(topic, id)
+        return await self._parts.job_sets.cancel(topic, id)
 
     async def find_member(self, topic: Topic, id: str, token: str) -> MemberStatus:
-        return await self._engine.job_sets.find_member(topic, id, token)
+        return await self._parts.job_sets.find_member(topic, id, token)
 
     async def take_final_turn(self, topic: Topic, id: str) -> bool:
-        holder_id = await self._engine.job_sets.take_final_turn(topic, id)
+        holder_id = await self._parts.job_sets.take_final_turn(topic, id)
         if holder_id != id and await self._has_final_ended(topic, holder_id):
-            holder_id = await self._engine.job_sets.take_final_turn(topic, id, ended_id=holder_id)
+            holder_id = await self._parts.job_sets.take_final_turn(topic, id, ended_id=holder_id)
         return holder_id == id
 
     async def end_member(self, topic: Topic, id: str, token: str, outcome: MemberOutcome, data: bytes) -> None:
-        is_complete = await self._engine.job_sets.end_member(topic, id, token, outcome, data)
+        is_complete = await self._parts.job_sets.end_member(topic, id, token, outcome, data)
         if is_complete:
             await self.send_final_job(topic, id)
 
     async def take_due_sets(self, topic: Topic) -> tuple[list[StoredSet], int | None]:
-        ids, wait_ms = await self._engine.job_sets.take_due(topic)
+        ids, wait_ms = await self._parts.job_sets.take_due(topic)
         waiting_sets = []
         for id in ids:
             job_set = await self.read_set(topic, id)
@@ -103,20 +105,20 @@ class RedisSets:
 
         No process has to report the end of that job, so no crash or command can hold the set for ever.
         """
-        awaited_id = await self._engine.job_sets.find_awaited(topic, id)
+        awaited_id = await self._parts.job_sets.find_awaited(topic, id)
         return bool(awaited_id) and not await self._has_final_ended(topic, awaited_id)
 
     async def send_final_job(self, topic: Topic, id: str) -> None:
         """Send the final job of a set if all members have ended, unless another process has done that."""
-        batch = await self._engine.job_sets.load_final(topic, id)
+        batch = await self._parts.job_sets.load_final(topic, id)
         if batch and not await self.is_set_held(topic, id):
             now_ms = await self._engine.delayed.now_ms(topic)
-            await self._engine.job_sets.finish(topic, id, replace_timestamp(batch, now_ms))
+            await self._parts.job_sets.finish(topic, id, replace_timestamp(batch, now_ms))
 
     async def _has_final_ended(self, topic: Topic, id: str) -> bool:
         """Return whether the final job of a finished set neither runs nor can still start."""
         location = RecordLocation(topic, SETS_PARTITION, id)
-        state = await self._engine.results.read(id, brief=True, queue=self._queue)
+        state = await self._parts.results.read(id, brief=True, queue=self._queue)
         if state is not None:
             if state.has_ended or state.is_running:
                 return state.has_ended

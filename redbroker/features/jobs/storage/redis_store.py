@@ -34,6 +34,7 @@ from redbroker.features.jobs.storage.parking import (
     park_jobs,
     wake_parked,
 )
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.redis_sets import RedisSets
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.features.jobs.storage.results import second_id
@@ -80,11 +81,12 @@ class RedisStore(RedisSets):
         self, engine: Engine, queue: str, timeout_s: float = STORE_TIMEOUT_S, results: Results | None = None
     ) -> None:
         self._engine = engine
+        self._parts = engine.part(JobParts)
         self._queue = queue
         self._timeout_s = timeout_s
         self._delayed = engine.delayed
-        self._schedules = engine.schedules
-        self._results = results or engine.results
+        self._schedules = self._parts.schedules
+        self._results = results or self._parts.results
         self._changes = QueueChanges(engine, queue, timeout_s, results)
 
     async def create(self, priorities: bool) -> None:
@@ -292,18 +294,18 @@ class RedisStore(RedisSets):
 
     async def find_reply_address(self) -> str:
         """Return the address that a request should name for its reply, or an empty string."""
-        return await self._engine.results.replies.find_address(self._queue)
+        return await self._parts.results.replies.find_address(self._queue)
 
     def expecting_result(self, job_id: str, address: str) -> contextlib.AbstractContextManager[WaitForReply]:
         """Prepare for the result of a job that is sent within the block. Yield a function that waits for it."""
         if not address:
             return self._results.expecting(job_id)
-        replies = self._engine.results.replies
+        replies = self._parts.results.replies
         return replies.expecting(self._queue, job_id, lambda timeout_s: self._results.wait(job_id, timeout_s))
 
     def send_reply(self, address: str, job_id: str, result: bytes) -> None:
         """Pass the result of a request to its caller in the background. It must also be stored."""
-        self._engine.results.replies.send(address, self._queue, job_id, result)
+        self._parts.results.replies.send(address, self._queue, job_id, result)
 
     async def wait_for_result(
         self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]
@@ -483,7 +485,7 @@ class RedisStore(RedisSets):
     ) -> None:
         """Let the job or set `id` start if it waits for the end of the job at `offset`, which waits for its result."""
         if final_id is not None:
-            await self._engine.job_sets.release(topic, id, final_id)
+            await self._parts.job_sets.release(topic, id, final_id)
             return
         awaited = RecordLocation(topic, UNIQUE_PARTITION, id, NO_OFFSET, unique)
         await self._delayed.release_awaited(awaited, self._queue, offset)
@@ -564,7 +566,7 @@ class RedisStore(RedisSets):
         """Store how many jobs a member runs, and let it start more. Raises ValueError for an index without a limit."""
         if max(wanted, default=0) >= len(held_limits):
             raise ValueError("A job names a limit that the call does not have.")
-        return await self._engine.limits.take_permits(self._queue, member, sequence, lease_ms, held_limits, wanted)
+        return await self._parts.limits.take_permits(self._queue, member, sequence, lease_ms, held_limits, wanted)
 
     async def take_key_permits(
         self,
@@ -586,7 +588,7 @@ class RedisStore(RedisSets):
             index_lists.append(",".join(map(str, indexes)))
         key_limits = [(name, 0, 0, running_max, held_count) for name, running_max, held_count in held_keys]
         limits = [*held_limits, *key_limits]
-        take_permits = self._engine.limits.take_permits
+        take_permits = self._parts.limits.take_permits
         grants, rooms = await take_permits(self._queue, member, sequence, lease_ms, limits, index_lists)
         return grants, rooms[:limit_count], [job_count for job_count, _ in rooms[limit_count:]]
 
@@ -623,7 +625,7 @@ class RedisStore(RedisSets):
 
     async def has_limits(self) -> bool:
         """Return whether a process has had limits for the queue so lately that jobs can be parked."""
-        return await self._engine.limits.are_declared(self._queue)
+        return await self._parts.limits.are_declared(self._queue)
 
     async def park(self, topic: Topic, number: int, member: str, function: str, offsets: Sequence[int]) -> int:
         """Let jobs that a member has locked wait for the limit of their function, and return their number."""

@@ -15,6 +15,7 @@ from redbroker.engine.shares.shares import AT_ONCE
 from redbroker.features.jobs.rules.records import GENERATED_ID, TTL_MS, read_job_id, wants_result
 from redbroker.features.jobs.storage.batches import decode_job_batches
 from redbroker.features.jobs.storage.origin import Origin, encode_no_result
+from redbroker.features.jobs.storage.parts import JobParts
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -113,12 +114,13 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
 
     `reason` is a key of `REASONS`. Jobs that have succeeded or failed, and those of other queues, stay as they are.
     """
+    results = engine.part(JobParts).results
 
     async def end_result(job_id: str) -> None:
-        job = await engine.results.read(job_id, brief=True, queue=queue)
+        job = await results.read(job_id, brief=True, queue=queue)
         if job is None and reason == "cancelled":  # the sender stores the state after the job, and may have crashed
             value = encode_no_result(job_id, queue, reason)
-            await engine.results.store(job_id, value, TTL_MS, cancelled=True, queue=queue)
+            await results.store(job_id, value, TTL_MS, cancelled=True, queue=queue)
         if job is None or job.queue != queue:
             return
         if reason == "cancelled" and job.is_running and not job.cancel:
@@ -130,7 +132,7 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
         else:
             return
         keep_ms = max(TTL_MS, Origin.from_state(job).keep_ms)
-        await engine.results.store(job_id, value, keep_ms, cancelled=reason == "cancelled", queue=queue)
+        await results.store(job_id, value, keep_ms, cancelled=reason == "cancelled", queue=queue)
 
     valid_ids = [job_id for job_id in dict.fromkeys(ids) if GENERATED_ID.fullmatch(job_id)]
     for chunk in split_into_chunks(valid_ids, AT_ONCE):

@@ -1,4 +1,4 @@
-"""The states and results of jobs, for any process: `engine.results`.
+"""The states and results of jobs, for any process: `JobParts.results`.
 
     note ─► begin ─► note, while it runs ─► store ─► Redis keeps the result for an hour ─► wait, read
       └── cancel ──┴── wait_for_cancel

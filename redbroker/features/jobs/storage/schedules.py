@@ -1,4 +1,4 @@
-"""Records that are appended again and again: `engine.schedules`.
+"""Records that are appended again and again: `JobParts.schedules`.
 
 Schedules are in partition 0 of their topic. When one is due, `Schedules.fire` stores its record as a delayed record
 that is due now (see delayed.py), and sets the next time. It does both by compare and set, so each time is used once,

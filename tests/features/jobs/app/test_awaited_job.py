@@ -14,6 +14,7 @@ from redbroker.features.jobs.admin.queues import cancel_job
 from redbroker.features.jobs.app.job_results import JobError
 from redbroker.features.jobs.app.queue import Queue
 from redbroker.features.jobs.app.sent_job import SentJob
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from tests.support.servers import Server
 
@@ -96,7 +97,7 @@ async def test_another_job_with_the_same_unique_text(jobs: Queue[str]) -> None:
     second = await jobs.send("b", unique="one", result=True)
     with pytest.raises(TimeoutError):
         await second.result(1.5)
-    await engine.results.store(first.id, b'="done"')
+    await engine.part(JobParts).results.store(first.id, b'="done"')
     assert await second.result() == "done"
 
 
@@ -139,7 +140,7 @@ async def test_the_wait_continues_after_a_restart_of_redis() -> None:
             server.kill()
             await asyncio.sleep(1.2)
             await asyncio.to_thread(server.start)
-            await call_with_retries(lambda: other.connection.engine.results.store(early.id, b'="done"'))
+            await call_with_retries(lambda: other.connection.engine.part(JobParts).results.store(early.id, b'="done"'))
             assert await waiting[0] == "done"
             assert not waiting[1].done()
             server.kill()

@@ -15,6 +15,7 @@ from redbroker import DeliveryError, RedBroker, SerializationError
 from redbroker.base.errors import KafkaError
 from redbroker.client.config import warn_once
 from redbroker.features.jobs.app.stores import get_queue_store
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.schedules import Schedule
 from redbroker.wire.records import Record, build_batch
 from tests.support.outbox_service import METADATA
@@ -203,9 +204,9 @@ async def test_a_stored_schedule_with_a_line_end_runs(valkey: Server, text: str)
         engine = service.app.connection.engine
         topic = engine.topics.all()["numbers"]
         batch = build_batch([Record(0, 0, None, b"7", ())])
-        assert await engine.schedules.store(topic, "old", Schedule(text, 1, batch))
+        assert await engine.part(JobParts).schedules.store(topic, "old", Schedule(text, 1, batch))
         await until(lambda: service.ran == {7})
-        stored = await engine.schedules.find(topic, "old")
+        stored = await engine.part(JobParts).schedules.find(topic, "old")
         assert stored and stored.next_ms > 1
         assert stored.batch == batch
 

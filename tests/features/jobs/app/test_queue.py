@@ -20,6 +20,7 @@ from redbroker.features.jobs.app.job import Job, TryAgain
 from redbroker.features.jobs.app.job_results import JobError
 from redbroker.features.jobs.app.queue import Queue
 from redbroker.features.jobs.rules.records import PRIORITIES
+from redbroker.features.jobs.storage.parts import JobParts
 from tests.support.apps import host_of
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
@@ -469,9 +470,9 @@ async def test_a_schedule_continues_after_the_clock_of_redis_was_wrong() -> None
     async with app.test() as t:
         await emails.send(Email("ann"), every="0 3 * * *", unique="nightly")
         topic = t.engine.topics.all()["emails"]
-        stored = await t.engine.schedules.load_next(topic)
+        stored = await t.engine.part(JobParts).schedules.load_next(topic)
         wrong = stored["nightly"]._replace(next_ms=stored["nightly"].next_ms + 300 * 86_400_000)
-        assert await t.engine.schedules.store(topic, "nightly", wrong, stored["nightly"])
+        assert await t.engine.part(JobParts).schedules.store(topic, "nightly", wrong, stored["nightly"])
         await emails.send(Email("ann"), every="0 3 * * *", unique="nightly")  # as each start of the app does
         await t.advance(2 * 86400)
         assert seen == [("ann", 1)]

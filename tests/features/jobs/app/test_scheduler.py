@@ -8,6 +8,7 @@ from redbroker.app.wiring.engine import open_in_memory
 from redbroker.client.clock import ManualClock
 from redbroker.features.jobs.app.scheduler import Scheduler
 from redbroker.features.jobs.storage import redis_store
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.schedules import Schedule
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -21,7 +22,9 @@ async def test_there_is_a_pause_if_the_next_time_has_passed(monkeypatch: pytest.
         topic = await engine.topics.ensure("reports")
         job = build_batch([Record(0, 0, None, b"{}", [])])
         for name in ("first", "second"):
-            assert await engine.schedules.store(topic, name, Schedule("UTC 60000ms", clock.now_ms(), job))
+            assert await engine.part(JobParts).schedules.store(
+                topic, name, Schedule("UTC 60000ms", clock.now_ms(), job)
+            )
         running = asyncio.create_task(Scheduler(redis_store.RedisStore(engine, "reports"), clock, lambda: topic).run())
 
         async def sent() -> int:

@@ -16,6 +16,7 @@ from redbroker import Job, JobError, JobStatus, KafkaError, RedBroker, Retry, Tr
 from redbroker.base.errors import ErrorCode
 from redbroker.features.jobs.app import sent_job
 from redbroker.features.jobs.app.attempt import Attempt
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.results import Results
 from tests.support.apps import instance_of
 from tests.support.errors import error_of
@@ -351,9 +352,10 @@ async def test_a_job_that_ends_while_redis_is_full_is_not_repeated(
 
 async def test_a_large_result_waits_while_redis_is_full(valkey: Server, web: RedBroker) -> None:
     with configured(valkey, "maxmemory", "1"):
-        await web.connection.engine.results.store("small", bytes(4_096))
+        await web.connection.engine.part(JobParts).results.store("small", bytes(4_096))
         assert (
-            await error_of(web.connection.engine.results.store("large", bytes(4_097))) is ErrorCode.KAFKA_STORAGE_ERROR
+            await error_of(web.connection.engine.part(JobParts).results.store("large", bytes(4_097)))
+            is ErrorCode.KAFKA_STORAGE_ERROR
         )
 
 

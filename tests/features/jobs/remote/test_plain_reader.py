@@ -11,6 +11,7 @@ import pytest
 from redbroker import Job, Producer, RedBroker, Retry
 from redbroker.base.errors import KafkaError
 from redbroker.client.remote.brokers import Brokers
+from redbroker.features.jobs.apis import CALL_QUEUES
 from redbroker.features.jobs.app.stores import get_queue_store
 from redbroker.features.jobs.remote.plain_reader import load_group_offsets
 from tests.support.servers import Server
@@ -28,7 +29,7 @@ def url(request: pytest.FixtureRequest) -> Iterator[str]:
         return
     with Server() as storage, WorkerProcess(storage.url) as worker, pytest.MonkeyPatch.context() as patch:
         has = Brokers.has_api
-        patch.setattr(Brokers, "has_api", lambda self, name: name != "call_queues" and has(self, name))
+        patch.setattr(Brokers, "has_api", lambda self, api: api is not CALL_QUEUES and has(self, api))
         yield f"kafka://127.0.0.1:{worker.wait_ready()}"
 
 

@@ -10,6 +10,8 @@ import pytest
 from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.remote.brokers import Brokers
+from redbroker.client.remote.channel import ApiOrName
+from redbroker.features.jobs.apis import WAIT_FOR_RESULT
 from redbroker.features.jobs.remote.result_waits import CONNECTIONS_MAX
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -24,7 +26,7 @@ class Shop:
     def __init__(self, url: str) -> None:
         self.app = RedBroker(url)
         self.may_end = asyncio.Event()
-        self.requests = Counter[str]()
+        self.requests = Counter[ApiOrName]()
         self.wait_error: KafkaError | None = None
 
         @self.app.queue("jobs", concurrency=50).function(result=True)
@@ -50,12 +52,12 @@ async def shop(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     shop = Shop(valkey.url)
     ask = Brokers.ask
 
-    async def count_and_ask(brokers: Brokers, name: str, /, **fields: Any) -> Any:
-        shop.requests[name] += 1
+    async def count_and_ask(brokers: Brokers, api: ApiOrName, /, **fields: Any) -> Any:
+        shop.requests[api] += 1
         shop.requests.update(call["call"] for call in fields.get("calls", ()))
-        if name == "wait_for_result" and shop.wait_error is not None:
+        if api is WAIT_FOR_RESULT and shop.wait_error is not None:
             raise shop.wait_error
-        return await ask(brokers, name, **fields)
+        return await ask(brokers, api, **fields)
 
     monkeypatch.setattr(Brokers, "ask", count_and_ask)
     async with shop.app:
@@ -65,24 +67,24 @@ async def shop(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 async def test_a_result_needs_one_request_which_holds_up_no_other(shop: Shop) -> None:
     waiting = await shop.begin_wait(1)
-    await until(lambda: shop.requests["wait_for_result"] == 1)
+    await until(lambda: shop.requests[WAIT_FOR_RESULT] == 1)
     assert await (await shop.begin_wait(0)) == 0
     shop.may_end.set()
     assert await waiting == 1
-    assert (shop.requests["wait_for_result"], shop.requests["read"]) == (2, 0)
+    assert (shop.requests[WAIT_FOR_RESULT], shop.requests["read"]) == (2, 0)
 
 
 async def test_callers_beyond_the_connections_poll(shop: Shop) -> None:
     waits = [await shop.begin_wait(number) for number in range(1, 21)]
     await until(lambda: shop.requests["read"] > 20)
-    assert shop.requests["wait_for_result"] == CONNECTIONS_MAX
+    assert shop.requests[WAIT_FOR_RESULT] == CONNECTIONS_MAX
     shop.may_end.set()
     assert await asyncio.gather(*waits) == list(range(1, 21))
 
 
 async def test_a_cancelled_wait_does_not_delay_the_next_one(shop: Shop) -> None:
     waiting = await shop.begin_wait(1)
-    await until(lambda: shop.requests["wait_for_result"] == 1)
+    await until(lambda: shop.requests[WAIT_FOR_RESULT] == 1)
     waiting.cancel()
     await asyncio.wait([waiting])
     assert await asyncio.wait_for(await shop.begin_wait(0), 10) == 0
@@ -101,4 +103,4 @@ async def test_if_a_worker_cannot_wait_the_caller_polls(shop: Shop, monkeypatch:
     await until(lambda: shop.requests["read"] > 3)
     shop.may_end.set()
     assert await waiting == 1
-    assert shop.requests["wait_for_result"] == 1
+    assert shop.requests[WAIT_FOR_RESULT] == 1

@@ -11,10 +11,11 @@ import pytest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import report
 from redbroker.engine.log.log import Append
-from redbroker.features.jobs.requests import call_queues, change_queue
+from redbroker.features.jobs.apis import CALL_QUEUES, CHANGE_QUEUE
 from redbroker.features.jobs.storage.call_format import CALLS_MAX, JSON_BYTES_MAX, get_call_format
 from redbroker.features.jobs.storage.keys import ResultKeys
 from redbroker.features.jobs.storage.listing import list_jobs
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from redbroker.features.jobs.storage.removed import load_unfinished_ids
 from redbroker.features.jobs.storage.store import Calls
@@ -95,7 +96,7 @@ async def test_a_job_with_the_id_of_another_one_does_not_change_that(
     await worker.engine.log.append([Append.of(bank.topic, 0, batch)], acks=1, timeout_ms=1_000)
     await bank.call("add", data=batch, delay_ms=60_000)
     for job in (ID, "bank.jobs:0:0"):
-        response = await bank.worker.send(change_queue.API, 0, queue="bank.jobs", change=change, job=job)
+        response = await bank.worker.send(CHANGE_QUEUE, 0, queue="bank.jobs", change=change, job=job)
         assert response.outcome == "done"
     assert (await shop.call("read"))[1:] == before
 
@@ -118,7 +119,7 @@ async def test_wrong_batches_are_not_stored(shop: Team) -> None:
         jobs = [["f" * 16, 0, 0, "", len(a_batch())], [ID, 0, 0, "", len(batch)]]
         assert await shop.call("add_many", jobs=jobs, data=a_batch() + batch) is code
     assert not await shop.engine.delayed.count(shop.topic, 0)
-    assert not await shop.engine.schedules.load_all(shop.topic)
+    assert not await shop.engine.part(JobParts).schedules.load_all(shop.topic)
 
 
 async def test_wrong_arguments_are_rejected(shop: Team) -> None:
@@ -157,8 +158,8 @@ async def test_wrong_arguments_are_rejected(shop: Team) -> None:
     assert await shop.call("note", data=bytes(65_537)) is ErrorCode.MESSAGE_TOO_LARGE
     assert await shop.call("end", data=bytes(2**20 + 2)) is ErrorCode.MESSAGE_TOO_LARGE
     for calls in ([Call()] * (CALLS_MAX + 1), [Call(arguments=bytes(JSON_BYTES_MAX + 1))]):
-        assert (await shop.worker.send(call_queues.API, 0, calls=calls)).error_code == ErrorCode.INVALID_REQUEST
-    response = await shop.worker.send(call_queues.API, 0, calls=[Call("shop.jobs", "configure")])
+        assert (await shop.worker.send(CALL_QUEUES, 0, calls=calls)).error_code == ErrorCode.INVALID_REQUEST
+    response = await shop.worker.send(CALL_QUEUES, 0, calls=[Call("shop.jobs", "configure")])
     assert only(response, "results").error_code == ErrorCode.UNSUPPORTED_VERSION
 
 
@@ -189,11 +190,11 @@ async def test_a_full_redis_gets_no_new_states(shop: Team, monkeypatch: pytest.M
     assert found == [ErrorCode.KAFKA_STORAGE_ERROR, True, False, None, None], "but the job can run and end"
     assert await shop.call("register") is ErrorCode.KAFKA_STORAGE_ERROR
     assert [await shop.call(call) for call in ("begin", "note", "end")] == [True, False, None]
-    job = await shop.engine.results.read(ID)
+    job = await shop.engine.part(JobParts).results.read(ID)
     assert job and (job.value, job.progress) == (b"=1", None)
     monkeypatch.setattr(shop.engine.pressure, "get_used_share", lambda key: 1.1)
     assert [await shop.call(call, data=b"=2") for call in ("begin", "note", "end")] == [True, False, None]
-    assert (await shop.engine.results.read(ID))[1:] == job[1:], "beyond maxmemory, no state grows"
+    assert (await shop.engine.part(JobParts).results.read(ID))[1:] == job[1:], "beyond maxmemory, no state grows"
 
 
 async def test_a_sender_cannot_move_a_job_into_a_queue_that_it_may_read(shop: Team) -> None:
@@ -203,7 +204,7 @@ async def test_a_sender_cannot_move_a_job_into_a_queue_that_it_may_read(shop: Te
     assert await other.call("register") is None
     assert (await other.call("read"))[1:3] == [None, "shop.other"]
     assert await other.call("read", queue="") is ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    assert await shop.engine.results.find_queue(ID) == "shop.jobs"
+    assert await shop.engine.part(JobParts).results.find_queue(ID) == "shop.jobs"
 
 
 async def test_only_a_job_with_its_unique_text_leaves_a_mark(shop: Team) -> None:
@@ -215,13 +216,13 @@ async def test_only_a_job_with_its_unique_text_leaves_a_mark(shop: Team) -> None
 async def test_what_a_request_reads_has_a_limit(shop: Team) -> None:
     await shop.call("end", data=bytes(1 << 20))
     read = Call("shop.jobs", "read", arguments=b'{"id": "%b"}' % ID.encode())
-    results = (await shop.worker.send(call_queues.API, 0, calls=[read] * CALLS_MAX)).results
+    results = (await shop.worker.send(CALL_QUEUES, 0, calls=[read] * CALLS_MAX)).results
     assert {each.error_code for each in results} == {0, ErrorCode.THROTTLING_QUOTA_EXCEEDED}
     assert sum(len(each.json) for each in results) < 16 << 20
     for number in range(11):
         await shop.call("schedule", name=str(number), data=a_batch(bytes(500_000)))
     assert len(await shop.call("scheduled")) == 9
-    assert len(await shop.engine.schedules.load_all(shop.topic)) == 11
+    assert len(await shop.engine.part(JobParts).schedules.load_all(shop.topic)) == 11
 
 
 async def test_the_time_of_a_call_counts_for_the_quota(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -249,7 +250,7 @@ async def test_a_service_on_redis_does_not_change_the_job_of_another_queue(worke
 async def test_a_schedule_that_is_run_counts_for_the_quota(shop: Team) -> None:
     await shop.call("schedule", data=a_batch(bytes(500_000)))
     await shop.limit("producer_byte_rate", 1_000)
-    sent = [await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="run", job="daily") for _ in "12"]
+    sent = [await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change="run", job="daily") for _ in "12"]
     assert sent[0].throttle_time_ms and sent[1].error_code and await shop.engine.delayed.count(shop.topic, 0) == 1
 
 
@@ -258,9 +259,9 @@ async def test_a_worker_does_not_decode_a_huge_batch(shop: Team) -> None:
     await shop.engine.log.append([Append.of(shop.topic, 0, each) for each in batches], acks=1, timeout_ms=1_000)
     rows = (await list_jobs(shop.engine, "shop.jobs", "waiting", after="", limit=10))["jobs"]
     assert ["cannot be read" in each["arguments"] for each in rows] == [True, True, True, False]
-    refused = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job="shop.jobs:0:0")
+    refused = await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change="cancel", job="shop.jobs:0:0")
     assert "use --storage" in refused.error_message
-    assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")).error_code == 0
+    assert (await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change="empty", job="")).error_code == 0
     assert not (await list_jobs(shop.engine, "shop.jobs", "waiting", after="", limit=10))["jobs"]
 
 
@@ -281,31 +282,31 @@ async def test_a_unique_text_does_not_lead_to_the_job_of_another_queue(worker: D
 
 async def test_a_job_without_a_state_is_not_cancelled_through_another_queue(shop: Team) -> None:
     await shop.call("add", data=a_job(("job-id", ID.encode()), ("job-result", b"")), unique="x", delay_ms=60_000)
-    assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job="x")).outcome == "done"
+    assert (await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change="cancel", job="x")).outcome == "done"
     assert await RedisStore(shop.engine, "bank.jobs").begin(ID, 1, 60_000, 60_000)
 
 
 async def test_a_name_that_no_queue_can_have_is_not_stored(shop: Team) -> None:
     for call in CALLS:
         assert await shop.call(call, queue="shop." + "x" * 245) is ErrorCode.INVALID_TOPIC_EXCEPTION, call
-    assert await shop.engine.results.read(ID) is None
+    assert await shop.engine.part(JobParts).results.read(ID) is None
 
 
 async def test_a_queue_without_a_topic_gets_no_states(shop: Team) -> None:
     assert [await shop.call(call, queue="shop.other") for call in ("begin", "note", "end")] == [True, False, None]
-    assert await shop.engine.results.read(ID) is None
+    assert await shop.engine.part(JobParts).results.read(ID) is None
 
 
 async def test_a_sender_cannot_change_what_is_known_of_a_job(shop: Team) -> None:
     await shop.deny(Permission.READ_GROUP)
     assert [await shop.call("register", function=name) for name in ("first", "second")] == [None, None]
-    assert orjson.loads((await shop.engine.results.read(ID)).sent)["function"] == "first"
+    assert orjson.loads((await shop.engine.part(JobParts).results.read(ID)).sent)["function"] == "first"
 
 
 async def test_a_member_can_add_the_position_of_a_job_but_not_change_it(shop: Team) -> None:
-    await shop.engine.results.register(ID, "shop.jobs", b"{}", 0, topic="")
+    await shop.engine.part(JobParts).results.register(ID, "shop.jobs", b"{}", 0, topic="")
     assert [await shop.call("register", offset=offset) for offset in (3, 4)] == [None, None]
-    assert orjson.loads((await shop.engine.results.read(ID)).sent)["offset"] == 3
+    assert orjson.loads((await shop.engine.part(JobParts).results.read(ID)).sent)["offset"] == 3
 
 
 async def test_at_the_limit_schedules_can_only_be_replaced(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -360,7 +361,7 @@ async def test_a_request_with_a_small_response_pays_for_what_it_loads(shop: Team
         assert shop.throttle_ms > 10_000
         return
     if asked == "empty":
-        response = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change=asked, job="")
+        response = await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change=asked, job="")
     else:
         options = [report.API.request.struct("options")(*each) for each in (("state", "delayed"), ("limit", "1"))]
         response = await shop.worker.send(report.API, 0, report=asked, name="shop.jobs", options=options)
@@ -381,7 +382,7 @@ async def test_small_batches_that_take_long_to_decode_end_a_page_and_stop_emptyi
         await shop.engine.log.append([Append.of(shop.topic, 0, batch)], acks=1, timeout_ms=1_000)
     assert len((await list_jobs(shop.engine, "shop.jobs", "waiting"))["jobs"]) == 1
     await shop.limit("consumer_byte_rate", 100_000)
-    stopped = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")
+    stopped = await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change="empty", job="")
     assert "consumer_byte_rate" in stopped.error_message
     assert (await shop.engine.shares.of(shop.topic, 0, "shop.jobs").describe())[1:3] == (2_000, 0)
 
@@ -389,7 +390,7 @@ async def test_small_batches_that_take_long_to_decode_end_a_page_and_stop_emptyi
 async def test_a_change_does_not_begin_after_its_time(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.call("add", delay_ms=60_000)
     monkeypatch.setattr("redbroker.broker.requests.load_quotas.TURN_S", -1)
-    late = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")
+    late = await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change="empty", job="")
     assert (late.error_code, await shop.engine.delayed.count(shop.topic, 0)) == (ErrorCode.REQUEST_TIMED_OUT, 1)
 
 
@@ -405,7 +406,7 @@ async def test_values_are_counted_before_they_are_parsed(shop: Team) -> None:
     ):
         assert not isinstance(await shop.call(call, **largest), ErrorCode), call
     calls = [Call("", "read", arguments=orjson.dumps({text: [each] * 100})) for each in ([], "", 0)]
-    results = (await shop.worker.send(call_queues.API, 0, calls=calls)).results
+    results = (await shop.worker.send(CALL_QUEUES, 0, calls=calls)).results
     assert ["at most 50 values" in each.error_message for each in results] == [True] * 3
 
 
@@ -420,7 +421,7 @@ async def test_a_priority_needs_the_right_on_the_group_of_its_queue(worker: Dire
     high = Team(worker, "mails", await worker.topic("mails.high"))
     await worker.engine.topics.configs.change_group("mails", {"queue.keep.ms": "1000"})
     assert await high.call("cancel_unique") is ErrorCode.GROUP_AUTHORIZATION_FAILED
-    response = await team.worker.send(change_queue.API, 0, queue="mails.high", change="cancel", job="daily")
+    response = await team.worker.send(CHANGE_QUEUE, 0, queue="mails.high", change="cancel", job="daily")
     assert response.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
 
 
@@ -433,9 +434,11 @@ async def test_a_change_spares_a_state_that_another_team_has_stored_after_it_was
     await worker.engine.log.append([Append.of(bank.topic, 0, batch)], acks=1, timeout_ms=1_000)
     await bank.call("add", data=batch, delay_ms=60_000)
     await shop.call("register", due_ms=5)
-    before = await (read := worker.engine.results.read)(ID)
-    monkeypatch.setattr(worker.engine.results, "read", AsyncMock(return_value=before._replace(queue="bank.jobs")))
-    assert not (await bank.worker.send(change_queue.API, 0, queue="bank.jobs", change=change, job=ID)).error_code
+    before = await (read := worker.engine.part(JobParts).results.read)(ID)
+    monkeypatch.setattr(
+        worker.engine.part(JobParts).results, "read", AsyncMock(return_value=before._replace(queue="bank.jobs"))
+    )
+    assert not (await bank.worker.send(CHANGE_QUEUE, 0, queue="bank.jobs", change=change, job=ID)).error_code
     assert (await read(ID))[1:] == before[1:]
 
 
@@ -447,10 +450,10 @@ async def test_a_reader_of_an_ordinary_topic_stores_no_results(shop: Team) -> No
 
 
 async def test_no_team_takes_over_a_result_that_was_stored_without_a_queue(shop: Team) -> None:
-    await shop.engine.results.store(ID, b"=secret")
+    await shop.engine.part(JobParts).results.store(ID, b"=secret")
     await shop.call("add", data=a_job(("job-id", ID.encode()), ("job-result", b"")), delay_ms=60_000)
-    assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job=ID)).outcome == "done"
-    assert (await shop.call("read"), await shop.engine.results.find_queue(ID)) == (None, "")
+    assert (await shop.worker.send(CHANGE_QUEUE, 0, queue="shop.jobs", change="cancel", job=ID)).outcome == "done"
+    assert (await shop.call("read"), await shop.engine.part(JobParts).results.find_queue(ID)) == (None, "")
 
 
 async def test_removing_jobs_keeps_no_long_ids_and_decodes_a_limited_amount(shop: Team) -> None:

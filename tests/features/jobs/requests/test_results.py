@@ -8,6 +8,7 @@ import pytest
 from redbroker.base.errors import ErrorCode
 from redbroker.features.jobs.rules.records import JobDelivery
 from redbroker.features.jobs.storage.keys import ResultKeys
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.results import Results, second_id
 from redbroker.security.permissions import Permission
 from tests.broker.conftest import worker as worker
@@ -24,7 +25,7 @@ async def test_a_worker_stores_no_result_of_a_delivery_without_the_lock(worker: 
     shop = await Team.of(worker, "shop")
     await shop.call("register")
     await shop.call("end", delivery=list(DELIVERY._replace(is_overdue=True)))
-    job = await worker.engine.results.read(ID)
+    job = await worker.engine.part(JobParts).results.read(ID)
     assert job is not None
     assert job.value is None
 
@@ -51,7 +52,7 @@ async def test_many_states_are_stored_as_by_single_calls(worker: DirectWorker, i
     async def load(job_id: str) -> list[Any]:
         states: list[Any] = []
         for stored_id in (job_id, second_id(job_id, "shop.jobs")):
-            job = await worker.engine.results.read(stored_id)
+            job = await worker.engine.part(JobParts).results.read(stored_id)
             days = round(await storage.call(get_key(stored_id), "PTTL", get_key(stored_id)) / 86_400_000)
             states.append(job and (job.queue, job.sent, job.attempt, job.value is None, job.cancel, days))
         return states
@@ -84,7 +85,7 @@ async def test_each_state_of_a_batch_must_name_a_partition_of_the_topic(worker: 
     shop = await Team.of(worker, "shop")
     states = [[number, ID, -1, "", "f", 60_000, 0, 0, ""] for number in (0, partition, 0)]
     assert await shop.call("register_many", states=states) is ErrorCode.UNKNOWN_TOPIC_ID
-    assert await worker.engine.results.read(ID) is None
+    assert await worker.engine.part(JobParts).results.read(ID) is None
 
 
 async def test_a_job_begins_and_ends_without_a_read_of_its_state(
@@ -124,5 +125,5 @@ async def test_a_delivery_pays_for_the_result_that_it_loads(worker: DirectWorker
 
 
 async def load_value(worker: DirectWorker, job_id: str) -> bytes | None:
-    job = await worker.engine.results.read(job_id)
+    job = await worker.engine.part(JobParts).results.read(job_id)
     return None if job is None else job.value

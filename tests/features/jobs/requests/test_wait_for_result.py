@@ -7,6 +7,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.features.jobs.storage.keys import ResultKeys
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.security.permissions import Permission
 from tests.support.queue_calls import ID, Team
 from tests.support.signs import still_waits
@@ -82,7 +83,7 @@ async def test_a_wait_does_not_get_the_result_of_the_next_job_with_its_id(worker
 async def test_a_permission_that_ends_during_the_wait_is_missing_after_it(shop: Team) -> None:
     waiting = await begin_wait(shop)
     await shop.deny(Permission.READ_TOPIC)
-    await shop.engine.results.store(ID, b"=1", queue="shop.jobs")
+    await shop.engine.part(JobParts).results.store(ID, b"=1", queue="shop.jobs")
     response = await waiting
     assert (response.error_code, response.value) == (ErrorCode.TOPIC_AUTHORIZATION_FAILED, b"")
 

@@ -8,6 +8,7 @@ from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import EXHAUSTED, AcquiredRange
 from redbroker.features.jobs.rules.records import ID_HEADER, RESULT_HEADER, TTL_MS
 from redbroker.features.jobs.storage.cancelled_jobs import CancelledJobs
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record
 from tests.support.clusters import a_master
@@ -18,7 +19,7 @@ from tests.support.failures import paused
 async def test_a_job_is_left_out_only_when_the_replicas_have_its_cancellation() -> None:
     with a_master() as (master, replica):
         async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
-            results = engine.results
+            results = engine.part(JobParts).results
             topic = await engine.topics.ensure("jobs", 1)
             job_id = new_id()
             key = f"rb:{{r:{job_id}}}:result"

@@ -19,6 +19,7 @@ from redbroker.features.jobs.admin.queues import pause_queue, queue_snapshot
 from redbroker.features.jobs.storage.changes import QueueChanges
 from redbroker.features.jobs.storage.keys import ResultKeys
 from redbroker.features.jobs.storage.listing import list_jobs
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.results import Results
 from tests.support.servers import Server
 
@@ -188,7 +189,7 @@ async def test_a_cancellation_is_complete_although_its_reply_is_lost(
     await asyncio.sleep(1)
     monkeypatch.setattr(Delayed, "cancel", without_reply)
     assert await mails.queue.cancel("a")
-    assert (await mails.app.connection.engine.results.read(sent.id)).cancel
+    assert (await mails.app.connection.engine.part(JobParts).results.read(sent.id)).cancel
     assert (await mails.snapshot())["retrying"] == 0
 
 
@@ -256,7 +257,7 @@ async def test_the_results_of_a_deleted_queue_expire_soon(valkey: Server) -> Non
         await engine.shares.of(engine.topics.all()["mails"], 0, "mails").acquire(
             "dead", ShareLimits(), end=1, max_records=1
         )
-        await engine.results.note(jobs[0].id, lock_ms=60_000)
+        await engine.part(JobParts).results.note(jobs[0].id, lock_ms=60_000)
         assert await jobs[0].cancel()
         await delete_queue(OverRedis(engine), "mails")
         assert [(await mails.state(each))[0] for each in jobs] == ["cancelled", "failed", "failed"]

@@ -10,6 +10,7 @@ from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.keys import GroupKeys
 from redbroker.features.jobs.storage.limits import NO_LIMIT, Limit
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.settings.config import Settings
 from tests.engine.shares.conftest import engine as engine
 from tests.support.servers import Server
@@ -30,7 +31,7 @@ class Process:
     async def take(self, wanted: Sequence[int], held: tuple[int, int] = (0, 0), step: int = 1) -> list[bool]:
         self.call += step
         limits = [(name, *limit.totals, count) for (name, limit), count in zip(self.limits.items(), held, strict=True)]
-        grants, self.rooms = await self.engine.limits.take_permits(
+        grants, self.rooms = await self.engine.part(JobParts).limits.take_permits(
             "jobs", self.name, self.call, self.lease_ms, limits, wanted
         )
         return grants
@@ -45,7 +46,7 @@ async def test_a_job_needs_room_in_both_limits_and_a_refused_one_uses_neither(en
     [(room, wait_ms), function_room] = ben.rooms
     assert (room, function_room) == (0, (0, 0))
     assert HOUR_MS - 60_000 < wait_ms <= HOUR_MS
-    states = await engine.limits.load_states("jobs", [])
+    states = await engine.part(JobParts).limits.load_states("jobs", [])
     assert states == [(None, "4/h", None, 3, 4, 0, True, None, False), ("f", None, 1, 1, 0, 0, True, None, False)]
 
 
@@ -54,7 +55,7 @@ async def test_a_repeated_call_counts_once_and_an_older_one_not_at_all(engine: E
     assert await ann.take([0, 0, 0]) == [True, True, False]
     assert await ann.take([0, 0, 0], step=0) == [True, True, False]
     assert await ann.take([0], step=-1) == [False]
-    [state] = await engine.limits.load_states("jobs", [])
+    [state] = await engine.part(JobParts).limits.load_states("jobs", [])
     assert (state.running, state.started) == (2, 2)
 
 

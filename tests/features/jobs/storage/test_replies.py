@@ -9,6 +9,7 @@ import pytest
 from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.features.jobs.storage.keys import build_replies_channel
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.replies import FIRST_READ_S, REPLY_BYTES_MAX
 from redbroker.settings.config import Settings
 from tests.support.servers import Server
@@ -19,15 +20,15 @@ from tests.support.waiting import until
 async def caller(valkey: Server) -> AsyncIterator[Engine]:
     async with open_engine(Settings(storage_url=valkey.url)) as engine:
         async with asyncio.timeout(5):
-            while not await engine.results.replies.find_address("prices"):  # noqa: ASYNC110
+            while not await engine.part(JobParts).results.replies.find_address("prices"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         yield engine
 
 
 async def test_a_reply_reaches_only_its_own_request(caller: Engine) -> None:
-    replies = caller.results.replies
+    replies = caller.part(JobParts).results.replies
     address = await replies.find_address("prices")
-    with replies.expecting("prices", "j1", partial(caller.results.wait, "j1")) as wait_for_reply:
+    with replies.expecting("prices", "j1", partial(caller.part(JobParts).results.wait, "j1")) as wait_for_reply:
         replies.send(address, "stock", "j1", b"=of another queue")
         replies.send(address, "prices", "j2", b"=of another request")
         replies.send(address, "prices", "j1", b"=a b")
@@ -42,14 +43,14 @@ async def test_a_reply_reaches_only_its_own_request(caller: Engine) -> None:
 async def test_only_a_missing_message_pauses_the_channel(
     caller: Engine, result: bytes, delay_s: float, is_sent: bool
 ) -> None:
-    replies = caller.results.replies
+    replies = caller.part(JobParts).results.replies
     address = await replies.find_address("prices")
-    with replies.expecting("prices", "j1", partial(caller.results.wait, "j1")) as wait_for_reply:
+    with replies.expecting("prices", "j1", partial(caller.part(JobParts).results.wait, "j1")) as wait_for_reply:
         waiting = asyncio.ensure_future(wait_for_reply(5))
         await asyncio.sleep(delay_s)
         if is_sent:
             replies.send(address, "prices", "j1", result)
-        await caller.results.store("j1", result)
+        await caller.part(JobParts).results.store("j1", result)
         assert await waiting == result
     assert await replies.find_address("prices") == (address if is_sent else "")
     assert await replies.find_address("stock") == address
@@ -64,6 +65,6 @@ async def test_an_invalid_address_gets_no_message(caller: Engine) -> None:
     await until(lambda: all(map(caller.notifications.get_subscription, channels)))
     messages.clear()
     for address in addresses:
-        caller.results.replies.send(address, "prices", "j1", b"=" + address.encode())
+        caller.part(JobParts).results.replies.send(address, "prices", "j1", b"=" + address.encode())
     await until(lambda: messages)
     assert messages == [b"prices j1 =0123456789abcdef"]

@@ -10,6 +10,7 @@ from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.features.jobs.rules.records import TTL_MS, JobDelivery
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.settings.config import Settings
 from tests.engine.shares.conftest import engine as engine
@@ -24,31 +25,31 @@ pytestmark = pytest.mark.slow
 
 
 async def test_a_result_ends_the_wait(engine: Engine) -> None:
-    waiting = [asyncio.create_task(engine.results.wait("j1", 5)) for _ in range(3)]
-    assert await engine.results.wait("j1", 0.1) is None
-    await engine.results.store("j1", b"42")
+    waiting = [asyncio.create_task(engine.part(JobParts).results.wait("j1", 5)) for _ in range(3)]
+    assert await engine.part(JobParts).results.wait("j1", 0.1) is None
+    await engine.part(JobParts).results.store("j1", b"42")
     assert await asyncio.gather(*waiting) == [b"42"] * 3
-    assert await engine.results.wait("j1", 0) == b"42"
-    assert await engine.results.wait("j2", 0) is None
+    assert await engine.part(JobParts).results.wait("j1", 0) == b"42"
+    assert await engine.part(JobParts).results.wait("j2", 0) is None
 
 
 @pytest.mark.parametrize("result", [b"=a b", b"!an error", b"=" + b"large" * 1000], ids=["small", "error", "large"])
 async def test_an_expected_result_arrives_even_if_its_notification_is_missed(engine: Engine, result: bytes) -> None:
-    await engine.results.store("missed", result)
-    with engine.results.expecting("missed") as wait_for_reply:
+    await engine.part(JobParts).results.store("missed", result)
+    with engine.part(JobParts).results.expecting("missed") as wait_for_reply:
         async with asyncio.timeout(0.9):
             assert await wait_for_reply(5) == result
-    with engine.results.expecting("notified") as wait_for_reply:
+    with engine.part(JobParts).results.expecting("notified") as wait_for_reply:
         assert await wait_for_reply(0.01) is None
-        await engine.results.store("notified", result)
+        await engine.part(JobParts).results.store("notified", result)
         assert await wait_for_reply(5) == result
 
 
 async def test_an_expected_result_needs_no_read_and_leaves_no_subscription(valkey: Server) -> None:
     async with open_engine(Settings(storage_url=valkey.url)) as engine:
-        with engine.results.expecting("j1") as wait_for_reply:
+        with engine.part(JobParts).results.expecting("j1") as wait_for_reply:
             await until(lambda: engine.notifications.get_subscription(b"rb:{r:j1}:result"))
-            await engine.results.store("j1", b"=42")
+            await engine.part(JobParts).results.store("j1", b"=42")
             valkey.command("DEL", "rb:{r:j1}:result")
             assert await wait_for_reply(5) == b"=42"
         await until(lambda: not valkey.command("PUBSUB", "SHARDCHANNELS", "*:result"))
@@ -56,7 +57,7 @@ async def test_an_expected_result_needs_no_read_and_leaves_no_subscription(valke
 
 async def test_a_result_expires(valkey: Server) -> None:
     async with open_engine(Settings(storage_url=valkey.url)) as engine:
-        await engine.results.store("j1", b"42")
+        await engine.part(JobParts).results.store("j1", b"42")
     assert 0 < valkey.command("PTTL", "rb:{r:j1}:result") <= TTL_MS
 
 
@@ -64,7 +65,7 @@ async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue()
     with a_master() as (master, replica):
         async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
             await engine.topics.ensure("quick", 1, {"min.insync.replicas": "1"})
-            results = engine.results
+            results = engine.part(JobParts).results
             await results.register("j1", "safe", b"{}", 0, topic="safe")
             results._timeout_ms = 100
             replica.stop()
@@ -88,7 +89,7 @@ async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue()
 async def test_a_job_is_skipped_only_when_the_replicas_have_its_cancellation() -> None:
     with a_master() as (master, replica):
         async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
-            results = engine.results
+            results = engine.part(JobParts).results
             begin = partial(results.begin, queue="safe", attempt=1, lock_ms=1_000, keep_ms=60_000, if_cancelled=b"!")
             await results.register("j1", "safe", b"{}", 0, topic="safe")
             timeout_ms = results._timeout_ms
@@ -107,7 +108,7 @@ async def test_a_job_is_skipped_only_when_the_replicas_have_its_cancellation() -
 async def test_the_result_of_a_delivery_waits_for_the_copies_of_its_queue() -> None:
     with a_master() as (master, replica):
         async with open_engine(Settings(storage_url=master.url, replicas=1)) as engine:
-            results = engine.results
+            results = engine.part(JobParts).results
             delivery = JobDelivery("safe", partition=0, offset=0, digest="ab", member="ann", attempt=1)
             await results.begin("j1", "safe", 1, lock_ms=60_000, keep_ms=60_000, if_cancelled=b"!", delivery=delivery)
             store = partial(results.store, "j1", b"=1", topic="safe", queue="safe", delivery=delivery)
@@ -124,7 +125,7 @@ async def test_a_job_runs_if_its_cancellation_is_lost_before_the_replicas_have_i
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_engine(Settings(storage_url=valkey.url)) as engine:
-        results = engine.results
+        results = engine.part(JobParts).results
         await results.register("j1", "safe", b"{}", 0, topic="")
         assert await results.cancel("j1", b"!")
         write = results._write
@@ -142,15 +143,15 @@ async def test_a_job_runs_if_its_cancellation_is_lost_before_the_replicas_have_i
 
 async def test_a_late_attempt_that_fails_does_not_replace_a_success(engine: Engine) -> None:
     for value in (b"!first", b"=1", b"!late"):
-        await engine.results.store("j1", value)
-    assert await engine.results.wait("j1", 0) == b"=1"
+        await engine.part(JobParts).results.store("j1", value)
+    assert await engine.part(JobParts).results.wait("j1", 0) == b"=1"
 
 
 @pytest.mark.parametrize(
     "value", [b"=", b'=" 1 2 "', b"=\x00 \xff%", b"=\x01 ", b"=" + b" " * 5_000, b"!no 1"], ids=len
 )
 async def test_a_result_is_the_same_with_and_without_its_notification(engine: Engine, value: bytes) -> None:
-    waiting = asyncio.create_task(engine.results.wait("j1", 15))
+    waiting = asyncio.create_task(engine.part(JobParts).results.wait("j1", 15))
     assert await still_waits(waiting, engine.notifications)
-    await engine.results.store("j1", value)
-    assert await waiting == value == await engine.results.wait("j1", 0)
+    await engine.part(JobParts).results.store("j1", value)
+    assert await waiting == value == await engine.part(JobParts).results.wait("j1", 0)

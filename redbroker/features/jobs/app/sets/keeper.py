@@ -19,6 +19,7 @@ from redbroker.features.jobs.app.sets.set_store import SetGoneError, SetStore
 from redbroker.features.jobs.rules.expiry import read_expiry_ms
 from redbroker.features.jobs.rules.records import AFTER_SET_HEADER, find_header
 from redbroker.features.jobs.rules.set_ids import FINAL, SetId, read_set_header
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from redbroker.features.jobs.storage.store import JOBS_PER_CALL_MAX
 
@@ -128,10 +129,11 @@ class SetKeeper:
         """Check each running set now, because the clock of a test stands still. Return whether one has advanced."""
         has_changed = False
         store = RedisStore(engine, self._queue.name, CALL_TIMEOUT_S)
+        job_sets = engine.part(JobParts).job_sets
         for topic in filter(None, map(engine.topics.get, self._queue.topics)):
-            for job_set in await engine.job_sets.load_first(topic, TEST_SETS_MAX):
+            for job_set in await job_sets.load_first(topic, TEST_SETS_MAX):
                 if job_set.state == "running" and not await store.is_set_held(topic, job_set.id):
-                    has_changed |= bool(await engine.job_sets.find_awaited(topic, job_set.id))  # it starts now
+                    has_changed |= bool(await job_sets.find_awaited(topic, job_set.id))  # it starts now
                     has_changed |= await self._check_set(topic, job_set) or not job_set.unfinished
                     if not job_set.unfinished:
                         await store.send_final_job(topic, job_set.id)

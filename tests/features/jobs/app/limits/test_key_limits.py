@@ -8,6 +8,7 @@ import pytest
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.client.remote.brokers import Brokers
+from redbroker.features.jobs.apis import CALL_QUEUES
 from redbroker.features.jobs.app.limits import key_limits
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.support.remote_engines import redirect
@@ -269,7 +270,7 @@ async def test_brokers_without_the_limit_are_refused(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, scope: str
 ) -> None:
     has_api = Brokers.has_api
-    monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "call_queues" and has_api(self, api))
+    monkeypatch.setattr(Brokers, "has_api", lambda self, api: api is not CALL_QUEUES and has_api(self, api))
     redirect(monkeypatch, valkey, kafka=None)
     with pytest.raises(ValueError, match=r"cannot have max_running_per_key= here.*Fix"):
         async with Service(valkey.url, Journal(), scope).app:

@@ -9,7 +9,9 @@ import pytest
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.client.remote.brokers import Brokers
+from redbroker.features.jobs.apis import CALL_QUEUES
 from redbroker.features.jobs.app.limits.parsing import parse_limit
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -159,7 +161,7 @@ async def test_waiting_jobs_are_not_locked_cost_few_calls_and_hold_up_no_others(
         engine: Any = service.app.connection.engine
         topic = engine.topics.get("work")
         assert not (await engine.shares.of(topic, 0, "work").describe()).locked
-        [state] = await engine.limits.load_states("work", [topic])
+        [state] = await engine.part(JobParts).limits.load_states("work", [topic])
         assert (state.function, state.waiting, state.is_waited_for) == ("limited", 1_999, True)
     assert journal.numbers == [0]
 
@@ -203,7 +205,7 @@ async def test_priorities_and_partitions_share_a_limit_and_high_jobs_come_first(
         await asyncio.sleep(0.5)
         engine: Any = service.app.connection.engine
         topics = [engine.topics.get(name) for name in service.queue.options.topics]
-        [state] = await engine.limits.load_states("work", topics)
+        [state] = await engine.part(JobParts).limits.load_states("work", topics)
         assert (state.waiting, state.is_waited_for) == (12, True)
         await until(lambda: len(journal.numbers) == 13)
     assert 11.9 < journal.times_s[-1] - journal.times_s[0] < 13
@@ -235,7 +237,7 @@ async def test_a_thread_that_outlives_its_time_limit_keeps_its_permit(valkey: Se
 
     async def is_waited_for() -> bool:
         engine: Any = app.connection.engine
-        [state] = await engine.limits.load_states("work", [engine.topics.get("work")])
+        [state] = await engine.part(JobParts).limits.load_states("work", [engine.topics.get("work")])
         return bool(state.is_waited_for)
 
     async with app:
@@ -315,7 +317,7 @@ async def test_brokers_without_limits_are_refused_at_the_start(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, scope: str
 ) -> None:
     has_api = Brokers.has_api
-    monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "call_queues" and has_api(self, api))
+    monkeypatch.setattr(Brokers, "has_api", lambda self, api: api is not CALL_QUEUES and has_api(self, api))
     redirect(monkeypatch, valkey, kafka=None)
     with pytest.raises(ValueError, match=r"cannot have rate= or max_running= here.*Fix"):
         async with build_service(valkey.url, Journal(), scope, max_running=1).app:

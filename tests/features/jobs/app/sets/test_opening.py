@@ -12,6 +12,7 @@ from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.features.jobs.app.sets.keeper import SetKeeper
 from redbroker.features.jobs.storage.changes import QueueChanges
 from redbroker.features.jobs.storage.emptying import skip_waiting
+from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.wire.records import Record, build_batch
 from tests.features.jobs.app.sets.test_job_set import LONG_AGO, Scanner
 from tests.support.remote_engines import redirect
@@ -172,7 +173,7 @@ async def test_a_repeated_creator_leaves_a_finished_set_alone(valkey: Server) ->
     async with scanner.app.sending():
         engine: Any = scanner.app.connection.engine
         topic = engine.topics.get("documents")
-        sets = engine.job_sets
+        sets = engine.part(JobParts).job_sets
         names = {"final": "finish", "unique": "a", "keep_ms": 60_000}
         for id in ("first", "second"):
             await sets.open(topic, id, b"", creator=f"of-{id}", follows="", **names)

@@ -1,6 +1,7 @@
-"""Tables of all Kafka APIs for `make docs`: docs/reference/protocol.md and `api_index.py`."""
+"""Tables of all Kafka APIs for `make docs`: docs/reference/protocol.md and redbroker/broker/api_index.py."""
 
-from redbroker.broker.api import Api, load_apis
+from redbroker.broker.api import Api
+from redbroker.cli.wiring import JOB_APIS, load_apis
 
 HEAD = """\
 # Kafka APIs
@@ -63,7 +64,7 @@ from typing import NamedTuple
 
 
 class Entry(NamedTuple):
-    """A module in `redbroker/broker/api/` or of `wiring.JOB_APIS`, and the versions that ApiVersions advertises."""
+    """A module in `redbroker/broker/api/`, and the versions that ApiVersions advertises."""
 
     module: str
     low: int
@@ -82,9 +83,11 @@ def format_api_tables() -> str:
 
 
 def format_api_index() -> str:
-    """Return the source of redbroker/broker/api_index.py."""
+    """Return the source of redbroker/broker/api_index.py, which has no API of a feature."""
     lines = []
     for key, api in sorted(load_apis().items()):
+        if key in JOB_APIS:
+            continue
         module_name = api.handler.__module__.rpartition(".")[2]
         low, high = api.advertised
         lines.append(f'    {key}: Entry("{module_name}", {low}, {high}),\n')
@@ -112,7 +115,3 @@ def format_version_range(version_range: tuple[int, int]) -> str:
     """Return `0-4`, or `3` for a single version."""
     low, high = version_range
     return str(low) if low == high else f"{low}-{high}"
-
-
-if __name__ == "__main__":
-    print(format_api_tables(), end="")
