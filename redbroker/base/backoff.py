@@ -1,4 +1,4 @@
-"""Retries, and the delays between them."""
+"""Retries, and the delays between them. A loop that waits for a state, without a failure, polls with a plain sleep."""
 
 import asyncio
 import math

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
 from redbroker.base.background import wait_for_event
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 
 log = logging.getLogger(__name__)
@@ -84,6 +85,7 @@ async def keep_running(name: str, step: Callable[[], Awaitable[object]]) -> NoRe
     """
     loop = asyncio.get_running_loop()
     logged_s = -math.inf
+    backoff = Backoff(FAULT_DELAY_S)
     while True:
         try:
             await step()
@@ -91,7 +93,7 @@ async def keep_running(name: str, step: Callable[[], Awaitable[object]]) -> NoRe
             if loop.time() - logged_s >= REMINDER_S:
                 logged_s = loop.time()
                 log.exception("%s has failed unexpectedly, and will be repeated.", name)
-            await asyncio.sleep(FAULT_DELAY_S)
+            await backoff.sleep()
 
 
 async def _run_round(name: str, work: Work) -> None:

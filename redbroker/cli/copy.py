@@ -4,7 +4,6 @@ It copies stored batches: records keep their partition, order, key, headers, tim
 0, so committed offsets of the old topic are not valid for the new one.
 """
 
-import asyncio
 import sys
 import time
 from collections import Counter
@@ -18,6 +17,7 @@ from redbroker.admin.counts import count_records_between
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.topics import load_delayed_events
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
@@ -166,6 +166,7 @@ class BatchWriter:
         """
         pending = [self._prepare_append(partition, batch) for partition, batch in batches]
         deadline_s = time.monotonic() + APPEND_TIMEOUT_MS / 1_000
+        backoff = Backoff(RETRY_S)
         while pending:
             chunk, rest = _split_off_chunk(pending)
             results = await self.engine.log.append(chunk, acks=-1, timeout_ms=APPEND_TIMEOUT_MS)  # -1: acks=all
@@ -182,7 +183,7 @@ class BatchWriter:
                 retries.append(append)
             pending = retries + rest
             if retries:
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
 
     def _prepare_append(self, partition: int, batch: bytes) -> Append:
         """Give a batch this writer's producer id, and use up the next sequence numbers of the partition for it."""

@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from redbroker.base import anyio_scopes
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import import_late
 from redbroker.engine import wiring
@@ -110,6 +111,7 @@ async def wait_for_storage[T](
     no outage.
     """
     limited_wait = Outage()
+    backoff = Backoff(RETRY_S)
     while True:
         try:
             result = await attempt()
@@ -130,7 +132,7 @@ async def wait_for_storage[T](
                 has_new_reason = limited_wait.error is not None and is_outage(limited_wait.error) != is_outage(error)
                 if limited_wait.note_failure(error) or has_new_reason:
                     log.warning("Waiting up to %.0f s more (storage_start_ms): %s", left_s, error.message)
-        await asyncio.sleep(min(RETRY_S, left_s))
+        await asyncio.sleep(min(backoff.next_delay_s(), left_s))
     _end_wait(outage)
     _end_wait(limited_wait)
     return result

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.records.payload import Payload
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.log.log import Read, ReadResult
@@ -80,6 +81,7 @@ class Reader:
         self.timeout_s = cluster.settings.storage_timeout_ms / 1_000
         self.unstable_count = 0  # records before `ends` that are not read, because a transaction before them is open
         self.failed_since_s: dict[int, float] = {}  # partition -> time of its first failed read in a row
+        self._backoff = Backoff(RETRY_S)
 
     @property
     def is_done(self) -> bool:
@@ -130,7 +132,7 @@ class Reader:
         if self.ends is None and len(successful_reads) == len(reads):
             await self.cluster.wait(successful_reads, WAIT_S)
         elif self.failed_since_s:
-            await asyncio.sleep(RETRY_S)
+            await self._backoff.sleep()
         return []
 
     def _take_batches(self, partition: int, result: ReadResult) -> list[FetchedBatch]:

@@ -22,6 +22,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.error_messages import format_error_message
@@ -205,6 +206,7 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
         max_bytes = quotas.limit_fetch_bytes(max_bytes, ctx)
     deadline_s = monotonic() + get_wait_s(request, ctx)
 
+    backoff = Backoff(RETRY_S)
     while True:
         outcomes = await acquire_once(request, session, readable, max_bytes, ctx)
         remaining_s = deadline_s - monotonic()
@@ -213,7 +215,7 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
             break
         try:
             if outcomes:  # there are only errors of unreachable Redis masters: retry after a delay
-                await ctx.delay(asyncio.sleep(min(remaining_s, RETRY_S)))
+                await ctx.delay(asyncio.sleep(min(remaining_s, backoff.next_delay_s())))
             else:
                 await ctx.delay(session.reader.wait(list(readable.values()), remaining_s))
         except Draining:

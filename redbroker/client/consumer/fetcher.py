@@ -10,12 +10,12 @@ If Redis is unreachable, the fetcher retries. Errors that only the caller can so
 
 import asyncio
 import logging
-import random
 import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Protocol
 
 from redbroker.base.background import run_all
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
@@ -125,6 +125,7 @@ class Fetcher:
             await self._fetch_forever()
 
     async def _fetch_forever(self) -> None:
+        backoff = Backoff(RETRY_S, jitter=(0.5, 1.5))
         while True:
             try:
                 await self._find_positions()
@@ -134,7 +135,7 @@ class Fetcher:
                 for state in self._partitions.values():
                     state.read_error = error
                 log.debug("A fetch failed and is retried: %s", error)
-                await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
+                await backoff.sleep()
 
     @property
     def partition_bytes(self) -> int:

@@ -11,7 +11,6 @@ arrive as notifications, so a rebalance takes milliseconds and not heartbeat int
 
 import asyncio
 import logging
-import random
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.types import TopicPartition
@@ -130,6 +130,8 @@ class Membership:
         self._heartbeat_count = 0  # of those that have succeeded
         self._ended = False
         self._is_joining = False  # the group may have accepted this member, but its response has not arrived
+        self._backoff = Backoff(RETRY_S, jitter=(0.5, 1.5))
+        self._instance_id_backoff = Backoff(RETRY_S)
 
     @property
     def _session_s(self) -> float:
@@ -426,7 +428,7 @@ class Membership:
             # the same epoch again. It would then accept the old transaction, whose records the member reads again.
             await self._wait_for_transaction_end()
         elif error.retriable:
-            await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
+            await self._backoff.sleep()
         elif (
             error.code is ErrorCode.UNRELEASED_INSTANCE_ID
             and asyncio.get_running_loop().time() < instance_id_deadline_s
@@ -439,7 +441,7 @@ class Membership:
                     self._config.group_instance_id,
                     self._session_s,
                 )
-            await asyncio.sleep(RETRY_S)
+            await self._instance_id_backoff.sleep()
         elif error.code is ErrorCode.UNSUPPORTED_ASSIGNOR and self._assignor != self._config.group_remote_assignor:
             log.warning(
                 "Group %r: the brokers lack the assignor %s, so some members may get only partitions of retry topics."

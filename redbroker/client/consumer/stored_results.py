@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.rules.producer_epoch import ProducerEpoch
 
 READ_ATTEMPTS = 10
-RETRY_S = 0.2
+POLL_S = 0.2
 """The delay before a result is read again that an open transaction hides."""
 READ_BYTES = 1
 """A read returns its first batch even if that is larger."""
@@ -96,7 +96,7 @@ async def _check_result(engine: ClientEngine, read: Read, producer: ProducerEpoc
             return _begins_with_result(result, producer)
         if result.high_watermark <= read.offset:
             return False
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(POLL_S)
     return False
 
 

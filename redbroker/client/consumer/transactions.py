@@ -7,13 +7,13 @@ The transactional id is made from the group and the member. So a restarted stati
 predecessor. That of other members is aborted when the group removes them (`redbroker/engine/transactions/members.py`).
 """
 
-import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.commits import NO_MEMBER_EPOCH, NO_MEMBER_ID
@@ -146,6 +146,7 @@ class MemberTransactions:
         session = self._producer.sessions.get(transactional_id, lasting=self._instance_id is not None)
         self._session = session  # keeps it alive: the producer has only a weak reference to it
         undecided = False  # whether an earlier attempt of this call has sent a commit whose outcome is unknown
+        backoff = Backoff(REPEAT_S)
         while True:
             try:
                 if undecided and await session.was_committed():
@@ -169,7 +170,7 @@ class MemberTransactions:
                 if not undecided and error.code is not ErrorCode.REQUEST_TIMED_OUT:
                     raise
                 log.warning("Group %r: a transaction is not stored yet, and is repeated: %s", self._group, error)
-            await asyncio.sleep(REPEAT_S)
+            await backoff.sleep()
 
     async def _store(
         self,

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.remote.leaders import PartitionApi
 from redbroker.engine.log.log import Read, ReadResult, StoredBatch
@@ -62,6 +63,7 @@ class RemoteFetches:
         self._next_offsets: dict[tuple[bytes, int], int] = {}  # the offset after the last result of each partition
         self._max_bytes = BYTES_MAX
         self._arrived = asyncio.Event()
+        self._backoff = Backoff(RETRY_S)
 
     async def read(self, reads: Sequence[Read], max_bytes: int) -> list[ReadResult | KafkaError | None]:
         """Return the results that have arrived for these reads, or None for each without one. Sends no request.
@@ -163,7 +165,8 @@ class RemoteFetches:
             results = list(map(parse_fetch_result, sent_reads, responses))
             error_codes = [result.code for result in results if isinstance(result, KafkaError)]
             if len(error_codes) == len(results) or WRONG_EPOCH.intersection(error_codes):
-                await asyncio.sleep(max(RETRY_S, throttle_s))  # the metadata is refreshed meanwhile
+                delay_s = max(self._backoff.next_delay_s(), throttle_s)
+                await asyncio.sleep(delay_s)  # the metadata is refreshed meanwhile
             for read, result in zip(reads, results, strict=True):
                 self._results[_get_position(read)] = result
                 if isinstance(result, ReadResult):

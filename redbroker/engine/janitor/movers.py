@@ -18,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.periodic import keep_running
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
@@ -88,6 +89,7 @@ class Movers:
         self._turns: defaultdict[Address, asyncio.Semaphore] = defaultdict(
             partial(asyncio.Semaphore, APPENDS_PER_MASTER)
         )
+        self._backoff = Backoff(RETRY_S)
 
     async def assign(self, partitions: Iterable[tuple[Topic, int]]) -> None:
         """Move the events of these partitions from now on, and of no others."""
@@ -138,7 +140,7 @@ class Movers:
         except KafkaError as error:
             if error.code not in DELETED:
                 self._note_failure(key, partition, error)
-                await asyncio.sleep(RETRY_S)
+                await self._backoff.sleep()
                 return
             # The log is deleted, or not open yet. Then its first event wakes this mover.
             await self._notifications.wait({partition.keys.delayed: 0}, 1, RECHECK_S)

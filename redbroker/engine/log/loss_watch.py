@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Protocol
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.base.units import format_count
@@ -141,11 +142,10 @@ class LossWatch:
 
     async def _run(self) -> None:
         """Check and store until nothing is left. After `ATTEMPTS` failures, the rest waits for the next run."""
-        failure_count = 0
-        while (self._unchecked or self._unstored) and failure_count < ATTEMPTS:
+        backoff = Backoff(RETRY_S)
+        while (self._unchecked or self._unstored) and backoff.failures < ATTEMPTS:
             if not await self._check_and_store():
-                failure_count += 1
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
 
     async def _check_and_store(self) -> bool:
         """Check all suspicions once, and log and store the losses. Return False if a request must be repeated."""

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogEnd
@@ -393,6 +394,7 @@ class Watermark:
         Each round takes a few scripts and one WAIT. A partition that fails is tried again while readers wait for it.
         """
         clock = asyncio.get_running_loop().time
+        backoff = Backoff(RETRY_S)
         while address in self._scheduled:
             last_round = self._last_round.get(address, NO_ROUND)
             delay_s = last_round.started_s + last_round.interval_s - clock()
@@ -409,5 +411,5 @@ class Watermark:
             for partition in retried:
                 self.confirm_soon(partition)
             if retried:
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
         self._round_tasks.pop(address, None)

@@ -6,10 +6,10 @@ slot moves to another master or a connection is lost, its channels are subscribe
 
 import asyncio
 import logging
-import random
 from collections.abc import Iterable
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.backoff import Backoff
 from redbroker.engine.notifications import Channel, Notifications
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.redis.connection_errors import ConnectionRejected
@@ -38,7 +38,8 @@ class RedisNotifications(Notifications):
         self._subscribers: dict[Address, Subscriber] = {}
         self._unsubscribed: set[bytes] = set()  # channels that still need a subscription
         self._subscribe_task: asyncio.Task[None] | None = None
-        self._backoff_s = 0.0
+        self._backoff = Backoff(RETRY_FIRST_S, RETRY_LONGEST_S, jitter=(0.5, 1.0))
+        self._delays_next_attempt = False  # true from an attempt or a loss until a subscription is confirmed
         self._closed = False
         self._rejecting: set[Address] = set()  # masters whose rejection of the connection was logged
         self._cleanup_timer = self._loop.call_later(self._idle_s / 4, self._end_idle_subscriptions)
@@ -64,7 +65,8 @@ class RedisNotifications(Notifications):
 
     def handle_confirmed(self, channel: bytes) -> None:
         """Mark a subscription as active, and let its waiters read again: earlier notifications may be missing."""
-        self._backoff_s = 0.0
+        self._backoff.failures = 0
+        self._delays_next_attempt = False
         state = self._channels.get(channel)
         if state is not None:
             self._mark_subscribed(state)
@@ -110,7 +112,7 @@ class RedisNotifications(Notifications):
                 if channel.subscription_number:
                     channel.subscription_number = 0
                     self._trigger_reread(channel)
-        self._backoff_s = self._backoff_s or RETRY_FIRST_S
+        self._delays_next_attempt = True
         self._subscribe_soon()
 
     def _follow_moved_slots(self) -> None:
@@ -146,14 +148,13 @@ class RedisNotifications(Notifications):
     async def _subscribe_all(self) -> None:
         """Subscribe all channels at their masters, with backoff while that fails."""
         while self._unsubscribed:
-            if self._backoff_s:
-                await asyncio.sleep(self._backoff_s * random.uniform(0.5, 1.0))
+            if self._delays_next_attempt:
+                await self._backoff.sleep()
             by_master: dict[Address, list[bytes]] = {}
             for name in self._unsubscribed:
                 by_master.setdefault(self._storage.master_of(name), []).append(name)
             await asyncio.gather(*(self._subscribe_at(address, names) for address, names in by_master.items()))
-            next_backoff_s = 2 * self._backoff_s if self._backoff_s else RETRY_FIRST_S
-            self._backoff_s = min(next_backoff_s, RETRY_LONGEST_S)
+            self._delays_next_attempt = True
 
     async def _subscribe_at(self, address: Address, names: list[bytes]) -> None:
         """Subscribe to channels at one master, and connect first if necessary.

@@ -18,6 +18,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import TopicPartition, split_into_chunks
@@ -118,6 +119,7 @@ class Mirror:
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         """Await `step` again and again. A retriable error is logged and causes a delay; any other is raised."""
+        backoff = Backoff(RETRY_S)
         while True:
             try:
                 await step()
@@ -125,7 +127,7 @@ class Mirror:
                 if not error.retriable:
                     raise
                 self._log.add(error.code, logging.WARNING, "The mirror waits: %s", error.message)
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
 
     async def _refresh_and_sleep(self) -> None:
         await self.refresh()

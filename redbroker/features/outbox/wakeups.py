@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from importlib import import_module
 
+from redbroker.base.backoff import Backoff
 from redbroker.features.outbox.database import Database, Statements, describe_error
 from redbroker.features.outbox.listener import Listener, open_listener
 from redbroker.features.outbox.obstacles import build_obstacle_query
@@ -66,7 +67,7 @@ class Wakeups:
         self._awake_until_s = time.monotonic() + AWAKE_S
         self._busy_until_s = self._awake_until_s  # as that, but without retries
         self._checked_s = time.monotonic()
-        self._reconnect_s = RECONNECT_S
+        self._reconnect_backoff = Backoff(RECONNECT_S, DISTRUST_S)
         self._has_advisory_lock = False
         self._is_asleep = False  # a read under the advisory lock has found nothing, so each new row is announced
         self._expects_notification = False
@@ -135,9 +136,7 @@ class Wakeups:
             return DISTRUST_S
         except Exception as error:
             self._log_once(describe_error(error))
-        delay_s = self._reconnect_s
-        self._reconnect_s = min(2 * delay_s, DISTRUST_S)
-        return delay_s
+        return self._reconnect_backoff.next_delay_s()
 
     async def _listen(self) -> None:
         """Connect, prove that notifications arrive, and hold the advisory lock whenever the relay is idle."""
@@ -152,7 +151,7 @@ class Wakeups:
         [(table_id,)] = await self._sql.run(f"SELECT {TABLE_ID}")
         async with open_listener(self._database, self._on_notified) as listener:
             await self._subscribe(listener, table_id)
-            self._reconnect_s = RECONNECT_S
+            self._reconnect_backoff.failures = 0
             if self._logged_reason:
                 self._logged_reason = ""
                 log.info("The relay of the outbox waits for notifications again.")

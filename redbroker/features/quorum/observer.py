@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.periodic import keep_running
 from redbroker.engine.keys import copies_key
 from redbroker.engine.redis.command import ControlCommand
@@ -98,6 +99,8 @@ class Observer(Owner):
         self._fresh_poll_due_s = NEVER  # after a rest, decisions wait for a new poll, at most until then
         self._refused = False
         self._offset_history: deque[tuple[float, int]] = deque()  # (time, offset) of a master, the oldest first
+        self._error_backoff = Backoff(ERROR_BACKOFF_S)
+        self._reconnect_backoff = Backoff(RETRY_S / 10)
 
     @property
     def is_ready(self) -> bool:
@@ -181,10 +184,10 @@ class Observer(Owner):
             await self._watch(connection)
         except OSError as error:
             self._note_error(error)
-            await asyncio.sleep(RETRY_S / 10)
+            await self._reconnect_backoff.sleep()
         except Exception as error:  # such as a reply that cannot be parsed
             self._note_error(error)
-            await asyncio.sleep(ERROR_BACKOFF_S)
+            await self._error_backoff.sleep()
         finally:
             connection.abort(ConnectionError("done"))
 

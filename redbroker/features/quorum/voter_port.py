@@ -11,6 +11,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.ports import open_port
 from redbroker.features.quorum.port_access import PortAccess
 
@@ -97,12 +98,13 @@ class VoterPort:
 
     async def _accept(self, listening: socket.socket) -> None:
         """Start a task for each connection to one socket. At `CONNECTIONS_MAX`, close the one idle for longest."""
+        backoff = Backoff(ACCEPT_BACKOFF_S)
         while True:
             try:
                 client, _ = await asyncio.get_running_loop().sock_accept(listening)
             except OSError as error:  # too many open files
                 log.warning("The voter cannot accept a connection: %s", error.strerror)
-                await asyncio.sleep(ACCEPT_BACKOFF_S)
+                await backoff.sleep()
                 continue
             if len(self._connections) >= CONNECTIONS_MAX:
                 longest_idle = next(iter(self._connections))

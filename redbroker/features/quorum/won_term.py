@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
 from redbroker.base.background import TaskSet
+from redbroker.base.backoff import Backoff
 from redbroker.engine.redis.connection import CommandRejected, Connection, open_connection
 from redbroker.engine.redis.queries import describe_connection_error
 from redbroker.engine.redis.target import Access
@@ -167,13 +168,14 @@ class WonTerm:
 
         loop = asyncio.get_running_loop()
         give_up_s = loop.time() + MAJORITY_S
+        backoff = Backoff(RETRY_S)
         while True:
             calls = [store(voter, self.state.voters[voter]) for voter in unconfirmed]
             if await run_until(calls, has_majority):
                 break
             if rejected or loop.time() > give_up_s:
                 break
-            await asyncio.sleep(RETRY_S)
+            await backoff.sleep()
         if not (has_majority() and leadership.stored):
             self.ended = True
         return not self.ended

@@ -1,14 +1,13 @@
 """Follows the note of done records that the previous owner of a partition has committed."""
 
-import asyncio
 import itertools
 import logging
 import math
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.engine.rules.done_journal import parse_pointer
 from redbroker.engine.rules.done_records import DoneRecords, name_type
@@ -91,7 +90,7 @@ class InheritedNote:
         if pointer := parse_pointer(offset, self._commit.metadata):
             reason: object = "Redis has lost a part of it"
             try:
-                entries = await _repeat_while_away(
+                entries = await Backoff(RETRY_S).retry(
                     partial(self._journals.load, self._group, self._partition, pointer.name, pointer.entry_count)
                 )
             except KafkaError as error:
@@ -104,7 +103,7 @@ class InheritedNote:
         """End the note where a failover has replaced its records by others."""
         noted_epoch = self.done.leader_epoch
         while (epoch := self._commits.get_leader_epoch(self._partition)) > self._checked_epoch:
-            end_offset = await _repeat_while_away(
+            end_offset = await Backoff(RETRY_S).retry(
                 partial(self._commits.find_truncation_offset, self._partition, noted_epoch)
             )
             if end_offset is None and noted_epoch >= 0:  # the log has nothing of that epoch
@@ -112,13 +111,3 @@ class InheritedNote:
             if end_offset is not None and end_offset < self.done.end:
                 self._replace(self.done._replace(end=end_offset))
             self._checked_epoch = epoch
-
-
-async def _repeat_while_away[T](call: Callable[[], Awaitable[T]]) -> T:
-    while True:
-        try:
-            return await call()
-        except KafkaError as error:
-            if not error.retriable:
-                raise
-        await asyncio.sleep(RETRY_S)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import h11
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.backoff import Backoff
 from redbroker.base.periodic import repeat
 from redbroker.base.ports import listen_on_host
 from redbroker.security.addresses import PROBES, explain_refused_host, is_loopback
@@ -58,6 +59,7 @@ class HttpThread:
         self._stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="redbroker-http", daemon=True)
         self._connections: dict[asyncio.Task[None], socket.socket] = {}  # the oldest one first
+        self._backoff = Backoff(FAILED_PAUSE_S)
         LISTENING_SOCKETS.add(self._socket)
         log.info("Probes and metrics: port %d of %s", self._socket.getsockname()[1], host)
 
@@ -82,7 +84,7 @@ class HttpThread:
         try:
             client, _ = await self._loop.sock_accept(self._socket)
         except OSError:  # the client has gone, or the process has too many open files
-            await asyncio.sleep(FAILED_PAUSE_S)
+            await self._backoff.sleep()
             return
         if len(self._connections) >= CONNECTIONS_MAX:
             oldest_task = next(iter(self._connections))

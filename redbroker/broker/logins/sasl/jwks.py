@@ -18,9 +18,9 @@ from http.client import HTTPException
 from typing import TYPE_CHECKING, Any
 from urllib.error import HTTPError, URLError
 
-import anyio
 from jwt import PyJWK, PyJWTError
 
+from redbroker.base.backoff import Backoff
 from redbroker.settings.pem import create_client_context
 
 if TYPE_CHECKING:
@@ -71,8 +71,9 @@ class KeySet:
 
     async def run(self) -> None:
         """Load the keys if `start` could not. Return as soon as there are some."""
+        backoff = Backoff(RETRY_S)
         while not self._keys:
-            await anyio.sleep(RETRY_S)
+            await backoff.sleep()
             await self._refresh()
 
     def __bool__(self) -> bool:

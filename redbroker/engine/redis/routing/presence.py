@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 import hiredis
 
 from redbroker.base.background import TaskSet, await_shielded
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import keep_running
 from redbroker.engine.groups.presence import Probe, create_holder
@@ -126,6 +127,8 @@ class RedisPresenceLink:
         self._member_counts: Counter[str] = Counter()  # by group
         self._running_probes: dict[Holder, asyncio.Task[Probe | KafkaError]] = {}
         self._tasks = TaskSet()
+        self._connect_backoff = Backoff(CONNECT_S)
+        self._subscribe_backoff = Backoff(RETRY_S)
         masters.on_topology_change(self._follow_moved_slots)
         masters.on_refresh(self._leave_replaced_servers)
 
@@ -142,7 +145,7 @@ class RedisPresenceLink:
             del self._subscriptions[channel]
             on_change(False)
             if not subscription.was_seen:
-                await asyncio.sleep(RETRY_S)  # the server may close each connection at once
+                await self._subscribe_backoff.sleep()  # the server may close each connection at once
 
         try:
             await keep_running("The subscription of a member", subscribe_until_lost)
@@ -250,7 +253,7 @@ class RedisPresenceLink:
                 to_master=self._masters.topology.follows_address,
             )
         except StorageError:
-            await asyncio.sleep(CONNECT_S)  # a rejected login must not be repeated fast
+            await self._connect_backoff.sleep()  # a rejected login must not be repeated fast
             return None
         except OSError:
             return None

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.client.consumer.wakeup import Wakeup
@@ -121,6 +122,7 @@ class JobFetcher:
         self._read_count = 0  # how often a partition was read without an error
         self._read_errors: dict[tuple[str, int], KafkaError] = {}  # by topic and partition, until a read succeeds
         self._failed_partitions = set[tuple[str, int]]()  # in which a failed read may have locked jobs
+        self._backoff = Backoff(ERROR_BACKOFF_S)
         self.expired_count = 0
         """The number of jobs that were locked here after an earlier lock had expired."""
 
@@ -379,7 +381,7 @@ class JobFetcher:
             raise error
         if not error.retriable:
             log.warning("Queue %s: reading failed, and is repeated: %s", self._queue.name, error)
-        await asyncio.sleep(ERROR_BACKOFF_S)
+        await self._backoff.sleep()
 
     def _add_jobs(
         self, topic: Topic, partition: int, records: Iterable[tuple[ConsumerRecord, AcquiredRange]], read_began_s: float

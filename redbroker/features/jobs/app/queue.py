@@ -20,6 +20,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol, cast, overload
 
 from redbroker.app.sending.handler_call import CURRENT_CALL, runs_in_app_loop
+from redbroker.base.backoff import Backoff
 from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, to_ms, to_seconds
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -745,6 +746,7 @@ class Queue[V = bytes]:
         unwatch = topics.watch(topics_changed.set)
         try:
             known_topic_ids = self._get_topic_ids()
+            backoff = Backoff(SCHEDULE_RETRY_S)
             while True:
                 await topics_changed.wait()
                 topics_changed.clear()
@@ -756,7 +758,7 @@ class Queue[V = bytes]:
                     known_topic_ids = self._get_topic_ids()
                 except KafkaError as error:
                     log.warning("Queue %s: its schedules cannot be stored: %s", self.name, error)
-                    await asyncio.sleep(SCHEDULE_RETRY_S)
+                    await backoff.sleep()
                     topics_changed.set()
         finally:
             unwatch()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import run_until_first_ends
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import NO_RESPONSE, DueStep
 from redbroker.features.jobs.storage.store import SENT_MAX
@@ -59,6 +60,7 @@ class Scheduler:
             self._due_topic = None  # the queue may drain for a long time
 
     async def _send_whenever_due(self) -> None:
+        backoff = Backoff(RETRY_S)
         while True:
             self._topic_changed.clear()
             topic = self._find_topic()
@@ -73,7 +75,7 @@ class Scheduler:
                 if self._last_error is None:
                     log.debug("%s: looking for scheduled jobs failed, and is repeated: %s", topic.name, error)
                 self._last_error = error
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
                 continue
             self._due_topic = None
             self._last_error = None

@@ -6,13 +6,13 @@ Redis finds the other job with this key, also after partitions were added.
 
 import asyncio
 import logging
-import random
 from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.sending.handler_call import can_give_up_send
 from redbroker.base.background import TaskSet
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError, NotStoredError, value_or_raise
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
@@ -307,10 +307,11 @@ class WaitingJobs:
             return is_stored
 
         limits = TimeLimits(self._get_timeout_s(), self._sender.refusal_limit_s)
-        while not await limits.repeat(store_schedule):  # noqa: ASYNC110
+        backoff = Backoff(BACKOFF_S, jitter=(0, 1))
+        while not await limits.repeat(store_schedule):
             # False means that another process may have changed the schedule meanwhile, for example to another
             # priority. Try again after a random delay, so that the two do not collide again.
-            await asyncio.sleep(random.uniform(0, BACKOFF_S))
+            await backoff.sleep()
 
     async def cancel(self, unique: str) -> bool:
         """Cancel the waiting jobs and the schedules with this key, in all priorities. Return whether there was one."""

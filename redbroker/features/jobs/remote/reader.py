@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.client.remote.brokers import parse_error
 from redbroker.client.remote.fetches import split_batches
@@ -71,6 +72,7 @@ class WorkerReader:
         self._backlogs: dict[UUID, tuple[int, int]] = {}  # `unread` and `oldest_ms` of each topic
         self._was_throttled = False
         self.new_first = False
+        self._backoff = Backoff(ERROR_BACKOFF_S)
 
     @property
     def unread(self) -> int:
@@ -145,7 +147,7 @@ class WorkerReader:
         try:
             await self._send_lock_jobs(partitions, max_wait_ms=int(wait_s * 1000), wait_s=wait_s)
         except KafkaError:
-            await asyncio.sleep(ERROR_BACKOFF_S)  # if the error lasts, the next `read` returns it
+            await self._backoff.sleep()  # if the error lasts, the next `read` returns it
         except asyncio.CancelledError:
             await self.close()  # the next request would wait behind this one
             raise

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.engine.joined_calls import JoinedCalls
@@ -492,6 +493,7 @@ class Results:
         end_s = now_s() + timeout_s
         check_interval_s = CHECK_S
         next_check_s = now_s() + check_interval_s
+        backoff = Backoff(RETRY_S)
         while True:
             counter = self._notifications.get_counter(key)
             result = None
@@ -509,7 +511,7 @@ class Results:
             except KafkaError as error:
                 if not error.retriable or now_s() >= end_s:
                     raise
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
             if result is not None:
                 return result
             left_s = end_s - now_s()

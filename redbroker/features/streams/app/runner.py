@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.calls.labels import build_own_label
 from redbroker.app.calls.runner import Runner
 from redbroker.base.background import TaskSet, cancel_and_wait
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat, shorten_to_tick, sleep_to_tick
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
@@ -504,6 +505,7 @@ class StreamRunner(Runner, RebalanceListener):
         process. All other errors need a person, and are raised.
         """
         name = subtopology.name, partition
+        backoff = Backoff(RETRY_S)
         while True:
             task = Task(
                 self._engine,
@@ -539,7 +541,7 @@ class StreamRunner(Runner, RebalanceListener):
             await task.abandon()
             if self.consumer.membership is not None:
                 await self.consumer.membership.wait_for_heartbeat()
-            await asyncio.sleep(RETRY_S)
+            await backoff.sleep()
 
     async def _recreate_missing_topics(self) -> None:
         """Create the topics of the app again if one was deleted: internal ones with the partitions that they had."""

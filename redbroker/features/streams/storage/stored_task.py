@@ -7,11 +7,11 @@ changes.add("HSET", keys.store("spend"), [b"u42", b"17"])
 await stored.commit(changes)                           # all of them, or nothing
 """
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
@@ -198,11 +198,11 @@ class RetryDelay:
 
     def __init__(self, problem: str) -> None:
         self._problem = problem
-        self._failure_count = 0
+        self._backoff = Backoff(RETRY_S)
 
     async def wait_after(self, error: KafkaError) -> None:
         """Log a failed attempt, and sleep before the next one."""
-        self._failure_count += 1
-        level = logging.WARNING if self._failure_count % EXPLAIN_AFTER == 0 else logging.INFO
+        failure_count = self._backoff.failures + 1
+        level = logging.WARNING if failure_count % EXPLAIN_AFTER == 0 else logging.INFO
         log.log(level, "%s, and retries: %s", self._problem, error)
-        await asyncio.sleep(RETRY_S)
+        await self._backoff.sleep()

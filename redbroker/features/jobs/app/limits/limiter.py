@@ -121,6 +121,7 @@ class Limiter:
         self._wakeup = Wakeup()
         self._exchange_lock = asyncio.Lock()
         self._troubles = troubles
+        self._backoff = Backoff(ERROR_BACKOFF_S)
         self.is_at_limit = False
         """Whether some limit had no room at the last call."""
 
@@ -330,7 +331,7 @@ class Limiter:
                 self._report_failed_call(error)
                 if keys is not None:
                     keys.check_soon(checked_names)
-                await asyncio.sleep(ERROR_BACKOFF_S)
+                await self._backoff.sleep()
                 self._wakeup.wake()
             finally:
                 for request in requests:

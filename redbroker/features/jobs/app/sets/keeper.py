@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import run_until_first_ends
+from redbroker.base.backoff import Backoff
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.resent_header import is_resent
@@ -114,16 +115,17 @@ class SetKeeper:
 
     async def run(self, topic_name: str) -> None:
         """Check the sets of one topic of the queue whenever they are due, until cancelled."""
+        backoff = Backoff(RETRY_S)
         while True:
             topic = self._sender.engine.topics.get(topic_name)
             if topic is None:
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
                 continue
             try:
                 await self._check_due_and_wait(topic)
             except KafkaError as error:
                 log.debug("%s: looking for job sets failed, and is repeated: %s", topic_name, error)
-                await asyncio.sleep(RETRY_S)
+                await backoff.sleep()
 
     async def check_all_in_test(self, engine: Engine) -> bool:
         """Check each running set now, because the clock of a test stands still. Return whether one has advanced."""

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.background import await_shielded
+from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.troubles import SKIPPED_S, Line, Owner, TroubleKey, Troubles
 from redbroker.base.types import TopicPartition
@@ -278,6 +279,7 @@ class Delivery:
         The batches are dropped if the topic has no such partition any more. Raises TopicMissing if the topic was
         deleted, and errors that cannot be retried.
         """
+        backoff = Backoff(RETRY_S)
         while batches:
             try:
                 topic = await self._find_topic(partition, batches)
@@ -292,7 +294,7 @@ class Delivery:
             if error is None:
                 return
             self.error = error  # the runner reports it if it lasts
-            await asyncio.sleep(RETRY_S)
+            await backoff.sleep()
 
     async def _find_topic(self, partition: TopicPartition, batches: list[bytes]) -> Topic | None:
         """Return the topic of a partition. Raises TopicMissing if it was deleted.
