@@ -3,11 +3,20 @@
     logging.basicConfig(format="%(topic)s/%(partition)d/%(offset)d attempt %(attempt)d: %(message)s")
     structlog.configure(processors=[add_log_fields, …])
 
-RedBroker wraps two methods of `logging`. Its own hook, a record factory, would break programs:
+RedBroker wraps two methods of `logging`, for the whole process:
 
-    Logger.makeRecord     adds the fields after `extra=`, which raises KeyError for what a factory has set
-    PercentStyle.format   has values for fields that are missing. So other records need no attributes, which JSON
-                          formatters would show, and which would replace the `defaults` of a formatter
+    Logger.makeRecord     adds the fields after `extra=`, so that those of the program win
+    PercentStyle.format   has values for missing fields, so that a format like the first one works outside of handlers
+
+Each public hook of `logging` fails a program with such a format (tried with Python 3.14):
+
+    a record factory          `extra={"topic": …}` raises KeyError
+    one that adds a filter    lines are lost once the program sets its own factory
+    `setLoggerClass`          lines of the root logger and of earlier loggers are lost
+    a filter on handlers      lines of handlers that the program adds later are lost
+
+All of them would also put placeholders into each record outside of handlers. JSON formatters would show these, and
+they would replace the `defaults` of a formatter.
 
 The fields are computed only if something is logged.
 """

@@ -118,6 +118,17 @@ async def test_fields_of_the_program_stay(written: Written) -> None:
     assert written.lines() == ["weather/0/0 billing 9 own", "news/-1/-1 - 0 outside", "-/-1/-1 none 0 default"]
 
 
+async def test_a_later_record_factory_of_the_program_loses_no_line(written: Written) -> None:
+    earlier_factory = logging.getLogRecordFactory()
+    logging.setLogRecordFactory(logging.LogRecord)
+    try:
+        await handled_by(lambda order: log.info("inside"), 1)
+        log.info("outside")
+    finally:
+        logging.setLogRecordFactory(earlier_factory)
+    assert written.lines() == ["orders/0/0 billing 1 inside", "-/-1/-1 - 0 outside"]
+
+
 @pytest.mark.parametrize(("text", "style"), [("{topic} {offset:d}", "{"), ("$topic $offset", "$")])
 async def test_all_styles_work_also_in_the_thread_of_a_listener(written: Written, text: str, style: Any) -> None:
     written.setFormatter(logging.Formatter(text, style=style))
