@@ -11,8 +11,7 @@ from typing import Any
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.base.quotes import clean_env_value
-from redbroker.base.text_files import NotUtf8Error, decode_text
+from redbroker.base.text_files import NotUtf8Error, clean_env_value, decode_text
 from redbroker.settings.config import Settings, normalise_setting_name
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, RULES
 from redbroker.settings.kafka_configs.values import HIDDEN, format_config_value, without_units

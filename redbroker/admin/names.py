@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls
-from redbroker.base.quotes import strip_quotes
+from redbroker.base.text_files import strip_quotes
 
 Label = Callable[[str], str]
 """Turns the name of an input, such as `topic`, into what a message calls it: a flag, or a field of a form."""

@@ -10,8 +10,7 @@ import typer
 
 from redbroker.admin.caller import ThisProcess
 from redbroker.base.errors import UsageError
-from redbroker.base.quotes import strip_quotes
-from redbroker.base.text_files import NotUtf8Error, decode_text
+from redbroker.base.text_files import NotUtf8Error, decode_text, strip_quotes
 from redbroker.base.units import format_count
 from redbroker.cli.output import print_json, print_result, print_rows, show_progress
 from redbroker.cli.running import load_redis_settings

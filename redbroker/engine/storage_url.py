@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from redbroker.base.quotes import strip_quotes
+from redbroker.base.text_files import strip_quotes
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings

@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from redbroker.base.errors import suggest_similar_name
-from redbroker.base.quotes import clean_env_value
-from redbroker.base.text_files import NotUtf8Error, decode_text
+from redbroker.base.text_files import NotUtf8Error, clean_env_value, decode_text
 from redbroker.settings import parsers
 from redbroker.settings.cluster_rules import ClusterRules
 from redbroker.settings.fields import Field, collect_fields, field

@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 
 from redbroker.admin.config_files import read_file
+from redbroker.admin.names import check_unquoted, parse_user_name
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.base.quotes import clean_env_value
-from redbroker.base.text_files import decode_text, extract_password
+from redbroker.base.text_files import clean_env_value, decode_text, extract_password, strip_quotes
 from redbroker.broker.http.login_files import WatchedFile, parse_password_hashes, parse_token_digests
 from redbroker.cli.config import _load_config_file
 from redbroker.cli.mirror import _read_kafka_options
+from redbroker.cli.shared import parse_pairs
 from redbroker.client.remote.target import read_password
 from redbroker.engine.redis.target import parse_target
 from redbroker.features.schemas.protobuf_files import BLOCKS
@@ -62,6 +63,31 @@ def test_each_reader_names_another_encoding_and_shows_no_content(
 @pytest.mark.parametrize("end", [b"", b"\n", b"\r\n", b"\n\n", b"\r\n   \r\n"])
 def test_a_password_ends_with_its_line(end: bytes) -> None:
     assert extract_password(b" p q " + end) == " p q "
+
+
+@pytest.mark.parametrize("name", ["ann ", "ann\n", "'ann'", "“ann”", "ann\u00a0", '"ann "'])
+def test_a_new_name_has_no_quotes_or_spaces_around_it(name: str) -> None:
+    with pytest.raises(UsageError, match=r"fix: ann$"):
+        check_unquoted(name, "user create")
+
+
+def test_names_and_values_as_people_write_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert parse_pairs(["retention.ms = 7d", "a=b = c", "b= c"], "--set") == {
+        "retention.ms": "7d",
+        "a": "b = c",
+        "b": " c",
+    }
+    assert [parse_user_name(each) for each in ("ann", "User:ann", "user:ann")] == ["ann"] * 3
+    assert [strip_quotes(each) for each in ("“a”", "‘a’", '"a"', "“a", '"', "")] == ["a", "a", "a", "“a", '"', ""]
+    monkeypatch.setenv("REDBROKER_STORAGE_URL", "“Redis://Host:1/Name”")
+    monkeypatch.setenv("REDBROKER_SUPER_USERS", "user:ann; User: bob")
+    settings = Settings()
+    assert (settings.storage_url, settings.super_users) == ("redis://Host:1/Name", ("User:ann", "User:bob"))
+
+
+def test_quotes_around_a_value_do_not_belong_to_it() -> None:
+    assert [strip_quotes(each) for each in ("'a'", '"a b"', '""')] == ["a", "a b", ""]
+    assert [strip_quotes(each) for each in ("'a", '"', "a'b'")] == ["'a", '"', "a'b'"]
 
 
 SIZE = 100_000

@@ -70,7 +70,7 @@ def test_user_and_password_file_complete_the_url(tmp_path: Path) -> None:
     file = tmp_path / "password"
     settings = {"storage_username": "redbroker", "storage_password_file": file}
     access = parse_target(Settings(storage_url="redis://h", **settings)).access
-    for content, password in ((b"first\n", b"first"), (b" a b:\xff\r\n", b" a b:\xff")):
+    for content, password in ((b"first\n", b"first"), (b" a b:\xc3\xbf\r\n", b" a b:\xc3\xbf")):
         file.write_bytes(content)
         assert (access.username, access.read_password()) == ("redbroker", password)
     assert parse_target(Settings(storage_url="redis://redbroker@h", **settings)).access == access
