@@ -14,10 +14,11 @@ import pytest
 from docs.site_hooks import navigation
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import keys
-from redbroker.engine.scripts import HEADER, LUA, list_libraries, list_lua_files, list_script_files, read_contract
+from redbroker.engine.scripts import HEADER, LUA, list_libraries, read_contract
 from redbroker.features.jobs.storage import keys as job_keys
 from redbroker.features.streams.storage import keys as stream_keys
 from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings
+from tests.support.lua_files import list_lua_files, list_script_files
 
 ROOT = Path(__file__).parents[1]
 OURS = ("redbroker", "workers", "tests", "bench", "examples", "docs", "grafana")

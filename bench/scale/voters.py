@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from bench.scale.masters import exact_cpu_seconds
 from redbroker.base.background import TaskSet
-from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.target import parse_target
 from redbroker.features.quorum.changes import newest_status
+from redbroker.features.quorum.redis.discovery import discover_by_voters
 from tests.support.quorum import Quorum, Voter, a_quorum
 from tests.support.servers import Server, wait_until
 
@@ -72,12 +72,12 @@ async def ask(quorum: Quorum, workers: int) -> None:
     """Read the masters as so many workers do: each once in `metadata_refresh_ms`."""
     target = parse_target(quorum.settings)
     pause_s = quorum.settings.metadata_refresh_ms / 1000 / workers
-    known = [master.address for master in (await discover(target)).masters]
+    known = [master.address for master in (await discover_by_voters(target)).masters]
     asking = TaskSet()
     began_s = time.monotonic()
     for number in itertools.takewhile(lambda number: number * pause_s < MEASURED_S, itertools.count()):
         await asyncio.sleep(began_s + number * pause_s - time.monotonic())
-        asking.start(discover(target, known))
+        asking.start(discover_by_voters(target, known))
     await asyncio.gather(*asking)
 
 

@@ -36,6 +36,12 @@ class BrokerExtensions(Protocol):
     def apis(self) -> Mapping[int, FeatureApi]:
         """The APIs that are not in `api/`, by their keys. Only RedBroker's own clients see them advertised."""
 
+    async def open_tier(self, engine: Engine, tier_url: str | None) -> None:
+        """Begin to use the bucket of this cluster or of `tier_url`, if there is one. Raises StorageError."""
+
+    async def run_tier(self, engine: Engine) -> None:
+        """Copy records to the bucket, and delete old objects. Returns only if `open_tier` has found no bucket."""
+
     def preload_metrics(self, engine: Engine) -> None:
         """Import the metrics of the voters and of the bucket, if the engine has any, before a timeout can run."""
 

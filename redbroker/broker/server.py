@@ -135,7 +135,7 @@ class Server:
         try:
             self._open_http_port()
             await wait_for_storage(self.settings, self.engine.security.load)
-            open_tier = functools.partial(self.engine.maintaining.open_tier, self.settings.tier_url)
+            open_tier = functools.partial(self.broker.extensions.open_tier, self.engine, self.settings.tier_url)
             await wait_for_storage(self.settings, open_tier)
             self.broker.extensions.preload_metrics(self.engine)
             if self._has_logins:
@@ -162,7 +162,7 @@ class Server:
         tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [
             self._check_connections,
             self.engine.security.run,
-            self.engine.maintaining.run_tier,
+            functools.partial(self.broker.extensions.run_tier, self.engine),
             self.engine.cache_sweeper.run,
             self.broker.audit.store,
             functools.partial(self.broker.audit.log_command_changes, self.engine),

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from redbroker.app.wiring.engine import open_engine
+from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.base.logs import configure_logging
 from redbroker.base.units import format_count
 from redbroker.broker.server import Server
 from redbroker.cli.running import load_redis_settings
 from redbroker.cli.tuning import tune
-from redbroker.cli.wiring import BROKER_EXTENSIONS
+from redbroker.cli.wiring import BROKER_EXTENSIONS, OpenedTier
 from redbroker.console.hosting.hosting import host_behind_http_port, host_on_own_port
 from redbroker.engine import Engine
 from redbroker.engine.startup import preload, preload_reading, wait_for_storage
@@ -109,7 +109,7 @@ def _find_failed_listener(server: Server, settings: Settings) -> Listener | None
 
 def preload_worker(settings: Settings) -> None:
     """Import the modules that a worker needs to start, so that slow imports do not count against a timeout later."""
-    preload(settings)
+    preload(settings, EXTENSIONS)
     preload_reading()
     if settings.http_port is not None:  # slow imports, which other workers do not need
         for name in ("redbroker.broker.http.server", "redbroker.console.hosting.proxy", "prometheus_client"):
@@ -159,7 +159,7 @@ def collect_addresses(server: Server, engine: Engine, console: str = "") -> Read
     parts = {"kafka": ", ".join(kafka_addresses), "storage": format_storage_name(engine.settings.storage_url)}
     if not is_embedded(engine.settings.storage_url):
         parts["acks=all"] = f"{engine.durability}{engine.durability.format_copies_advice()}"
-    tier = engine.maintaining.opened_tier
+    tier = engine.part(OpenedTier).tier
     if tier and tier.bucket:
         parts["bucket"] = tier.bucket.url
     if server.http:

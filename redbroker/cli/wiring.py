@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.broker.api import APIS, Api, load_core_apis
 from redbroker.broker.extensions import BrokerExtensions, FeatureApi, VoterMetrics
+from redbroker.engine.keys import MetaKeys
 from redbroker.metrics import Text
 
 if TYPE_CHECKING:
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.features.tier.tier import WorkerTier
 
 
 def _load_change_queue() -> None:
@@ -58,15 +60,42 @@ def preload_jobs() -> None:
         api.load()
 
 
+class OpenedTier:
+    """A part of a worker's engine. Its `tier` is None, and that feature is not imported, unless there is a bucket."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.tier: WorkerTier | None = None
+
+    async def open(self, tier_url: str | None) -> None:
+        """Set `tier` if this cluster has a bucket, or `tier_url` names one. Raises StorageError."""
+        key = MetaKeys(self._engine.settings.key_prefix).tier
+        if not tier_url and not await self._engine.storage.call(key, "HGET", key, "url"):
+            return
+        import redbroker.features.tier.retention  # noqa: F401 - now, because timeouts run once the worker serves
+        from redbroker.features.tier.tier import WorkerTier
+
+        tier = self._engine.part(WorkerTier)
+        await tier.open()
+        self.tier = tier
+
+
 class PortFeatures:
     """Implements `BrokerExtensions`, which describes each method, with jobs, tiered storage and voters."""
 
     apis = JOB_APIS
 
+    async def open_tier(self, engine: Engine, tier_url: str | None) -> None:
+        await engine.part(OpenedTier).open(tier_url)
+
+    async def run_tier(self, engine: Engine) -> None:
+        if tier := engine.part(OpenedTier).tier:
+            await tier.run()
+
     def preload_metrics(self, engine: Engine) -> None:
         if engine.storage.quorum is not None:
             from redbroker.features.quorum import metrics, problems  # noqa: F401
-        if engine.maintaining.opened_tier is not None:
+        if engine.part(OpenedTier).tier is not None:
             import redbroker.features.tier.metrics  # noqa: F401
 
     async def write_queue_metrics(self, text: Text, engine: Engine, groups: Mapping[str, GroupLag]) -> None:
@@ -82,7 +111,7 @@ class PortFeatures:
         return await find_offsets(engine, lookups)
 
     def write_tier_metrics(self, text: Text, engine: Engine, *, kafka_names: bool) -> None:
-        if tier := engine.maintaining.opened_tier:
+        if tier := engine.part(OpenedTier).tier:
             from redbroker.features.tier.metrics import write_tier
 
             write_tier(text, tier, kafka_names=kafka_names)
@@ -95,19 +124,21 @@ class PortFeatures:
         await load_and_write_partitions(text, engine, partitions)
 
     async def describe_voters(self, request: Any, engine: Engine, timeout_s: float) -> Any | None:
-        report = await engine.storage.ask_voters(timeout_s)
-        if report is None:
+        if engine.storage.quorum is None:
             return None
         from redbroker.features.quorum.describe_quorum import build_response
+        from redbroker.features.quorum.redis.discovery import read_storage_report
 
+        report = await read_storage_report(engine.storage, timeout_s)
         return build_response(request, report)
 
     async def load_voter_metrics(self, engine: Engine, timeout_s: float, *, kafka_names: bool) -> VoterMetrics | None:
-        report = await engine.storage.ask_voters(timeout_s)
-        if report is None:
+        if engine.storage.quorum is None:
             return None
         from redbroker.features.quorum.metrics import write_quorum
+        from redbroker.features.quorum.redis.discovery import read_storage_report
 
+        report = await read_storage_report(engine.storage, timeout_s)
         text = Text()
         write_quorum(text, report, kafka_names=kafka_names)
         in_sync_by_master = {shard.master: shard.in_sync for shard in report.state.shards}

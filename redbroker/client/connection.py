@@ -26,12 +26,12 @@ from redbroker.client.keywords import ConnectionSettings
 from redbroker.client.tracing import load_for_sending, load_opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
-from redbroker.engine.extensions import Extensions
 from redbroker.engine.startup import preload, preload_reading
 from redbroker.engine.storage_url import format_storage_name, is_kafka
 from redbroker.settings.config import DEFAULTS, NotGiven, Settings, SettingsError
 
 if TYPE_CHECKING:
+    from redbroker.engine.extensions import Extensions
     from redbroker.engine.interface import ClientEngine
 
 __all__ = ["Connection", "configure_client"]
@@ -66,7 +66,7 @@ class Connection:
             _, self.settings = build_configs(ConnectionConfig, storage, mapping=None, keywords=settings)
         self.client_id = settings.get("client_id", ClientConfig.model_fields["client_id"].default)
         # Import now: later, slow imports would count against the time that a send waits for the connection.
-        _preload_storage(self.settings)
+        _preload_storage(self.settings, self._extensions)
         self._context: contextlib.AbstractAsyncContextManager[ClientEngine] | None = None
         self._engine: ClientEngine | None = None
         self._wait_for_owner: Callable[[], Awaitable[None]] | None = None  # set by an app that is still connecting
@@ -149,13 +149,13 @@ class Connection:
                 await context.__aexit__(error_type, error, traceback)
 
 
-def _preload_storage(settings: Settings) -> None:
+def _preload_storage(settings: Settings, extensions: Extensions) -> None:
     """Import what a connection needs. A feature imports its own parts when it is declared."""
     if is_kafka(settings.storage_url):
         from redbroker.client.remote.engine import preload_apis
 
         preload_apis()
-    preload(settings)
+    preload(settings, extensions)
 
 
 def preload_for_reading() -> None:

@@ -12,6 +12,7 @@ Each folder imports only those below it:
     interface.py       what the SDK needs of an engine
     assembly.py        checks the servers, and builds the engine
     roles/             the parts and tasks of writing, reading and maintaining
+    extensions.py      what it needs of the features jobs, tier and quorum, which it does not import
     startup.py         starts the embedded server, and connects
     memory/  redis/    implement the storage: on fakeredis for tests, and on Redis
     janitor/           retention and compaction, the election of who runs them, and the movers of delayed events
@@ -26,7 +27,6 @@ Each folder imports only those below it:
     storage.py         the interface of the storage; `notifications.py`: waiting for new records
     rules/             the state machines of groups and transactions, without I/O
     keys.py  lua/      the Redis keys, and the scripts
-    wiring.py          imports the features jobs, tier and quorum, each when it is first needed
 """
 
 import asyncio
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     from redbroker.engine.transactions.abandoned import Abandoned
     from redbroker.engine.transactions.transactions import Transactions
     from redbroker.engine.transactions.writes import TransactionalWrites
-    from redbroker.engine.wiring import Schedules, WorkerTier
+    from redbroker.engine.wiring import Schedules
     from redbroker.settings.config import Settings
 
 __all__ = ["Engine"]
@@ -163,7 +163,7 @@ class Engine:
 
     @cached_property
     def maintaining(self) -> Maintaining:
-        """The parts for retention, compaction and tiering."""
+        """The parts for retention and compaction."""
         with IMPORT_LOCK:
             from redbroker.engine.roles.maintaining import Maintaining
 
@@ -299,11 +299,6 @@ class Engine:
         """The schedules of queues."""
         return self.part(import_job_parts()).schedules
 
-    @cached_property
-    def tier(self) -> WorkerTier:
-        """The bucket, as a worker uses it."""
-        return self.maintaining.tier
-
     # --- calls -----------------------------------------------------------------------------------------------------
 
     @property
@@ -382,7 +377,7 @@ class Engine:
         from redbroker.engine.startup import connect
 
         async with Lifetime() as lifetime:
-            yield await connect(settings, lifetime)
+            yield await connect(settings, extensions, lifetime)
 
     @classmethod
     @contextlib.asynccontextmanager

@@ -23,8 +23,8 @@ from redbroker.engine.redis.replica_counts import ReplicaCounts
 from redbroker.engine.redis.routing.master_failures import MasterFailures
 from redbroker.engine.roles import writing
 from redbroker.engine.roles.candidate import Candidate
+from redbroker.engine.roles.writing import LateRelay
 from redbroker.engine.storage_url import is_embedded
-from redbroker.engine.wiring import import_relayed_tier, import_voters
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ async def open_engine(settings: Settings, extensions: Extensions, storage: Redis
     if not storage.keeps_in_sync and not embedded:
         replica_counts = ReplicaCounts(storage, MetaKeys(settings.key_prefix), settings, durability)
     if storage.keeps_in_sync:
-        lifetime.run(import_voters().follow_copies(storage, settings, durability))
+        lifetime.run(extensions.follow_copies(storage, settings, durability))
     server_findings: list[Finding] = []
 
     async def check_commands() -> None:
@@ -227,7 +227,7 @@ async def assemble(
         _load_or_create_cluster_id(storage, keys, settings),
     )
     if any(topic.tiered for topic in engine.topics.all().values()):
-        import_relayed_tier()  # now, because a timeout runs during a read
+        engine.part(LateRelay).ensure_relay()  # it imports modules: now, because a timeout runs during a read
     for task in writing.list_tasks(engine):
         lifetime.run(task())
     lifetime.run(candidate.move_events(is_alone=not may_maintain))

@@ -10,10 +10,11 @@ storage directly in the same iteration, so await it before you send one that dep
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.scripts import Script, joined_script, script
+from redbroker.engine.scripts import LUA, Script, joined_script, script
 from redbroker.engine.slots import key_slot
 
 if TYPE_CHECKING:
@@ -50,9 +51,11 @@ class JoinedCalls:
 
     On a single server, calls with keys of any slots are joined. Otherwise only those of one slot are. If calls
     hardly ever have the same slot, pass `share_slots=False`: where slots cannot be mixed, they are then sent at once.
+    `folder` has the scripts.
     """
 
-    def __init__(self, storage: Storage, *, share_slots: bool = True) -> None:
+    def __init__(self, storage: Storage, *, share_slots: bool = True, folder: Path = LUA) -> None:
+        self._folder = folder
         self._storage = storage
         self._share_slots = share_slots
         self._waiting: dict[tuple[str, int, int, int, int, int], list[Call]] = {}
@@ -85,7 +88,7 @@ class JoinedCalls:
         slot = ANY_SLOT if mixes_slots or not self._share_slots else key_slot(keys[0])
         kind = name, len(keys), len(args), slot, replicas, timeout_ms  # a `CallKind` for each call would be slower
         if data_bytes > DATA_BYTES_MAX or not (mixes_slots or self._share_slots):
-            return self._submit(CallKind(*kind), script(name), keys, args)
+            return self._submit(CallKind(*kind), script(name, self._folder), keys, args)
         loop = asyncio.get_running_loop()
         calls = self._waiting.get(kind)
         if calls is None:
@@ -121,7 +124,9 @@ class JoinedCalls:
         key_layout, keys = pack_columns(all_keys)
         argument_layout, args = pack_columns(all_args)
         try:
-            reply = self._submit(kind, joined_script(kind.name), keys, [*args, len(calls), key_layout, argument_layout])
+            reply = self._submit(
+                kind, joined_script(kind.name, self._folder), keys, [*args, len(calls), key_layout, argument_layout]
+            )
         except Exception:  # an argument cannot be encoded, and only its own call may fail
             self._send_alone(kind, calls)
         else:
@@ -159,7 +164,7 @@ class JoinedCalls:
             if future.done():
                 continue
             try:
-                reply = self._submit(kind, script(kind.name), keys, args)
+                reply = self._submit(kind, script(kind.name, self._folder), keys, args)
             except Exception as error:
                 future.set_exception(error)
             else:

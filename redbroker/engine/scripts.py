@@ -1,6 +1,6 @@
 """Lua scripts: each file in lua/ is one atomic operation, called by the hash of its text.
 
-A feature has a folder lua/ of its own, whose files can use the libraries of the engine. All names are unique.
+A feature passes a folder lua/ of its own, whose files can also use the libraries of the engine. All names are unique.
 
 The header of a file is its contract. It defines the order of keys, arguments and results:
 
@@ -25,16 +25,15 @@ scripts, so a call with EVALSHA is repeated with EVAL if the script is missing.
 
 import hashlib
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
 from redbroker.engine.lua_linker import link
-from redbroker.engine.wiring import FEATURE_LUA_FOLDERS
 
 HEADER = re.compile(r"^-- (KEYS|OPTIONAL|ARGV|REST|RETURNS|ERRORS|USES) +(.*)$", re.M)
 LUA = Path(__file__).with_name("lua")
-LUA_FOLDERS = (LUA, *FEATURE_LUA_FOLDERS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,25 +50,10 @@ class Script:
     """Whether it runs several calls of the script with its name: see `joined_script`."""
 
 
-@cache
-def find_lua_file(name: str) -> Path:
-    """Return the file of a script, such as `append`, or of a library, such as `lib/clock`."""
-    for folder in LUA_FOLDERS:
-        path = folder / f"{name}.lua"
-        if path.exists():
-            return path
-    raise FileNotFoundError(f"No folder lua/ has {name}.lua.")
-
-
-def list_script_files() -> list[Path]:
-    """Return the files of all scripts, without libraries, in the order of their names."""
-    paths = [path for folder in LUA_FOLDERS for path in folder.glob("*.lua")]
+def list_script_files(folders: Iterable[Path]) -> list[Path]:
+    """Return the files of all scripts in these folders, without libraries, in the order of their names."""
+    paths = [path for folder in folders for path in folder.glob("*.lua")]
     return sorted(paths, key=lambda path: path.name)
-
-
-def list_lua_files() -> list[Path]:
-    """Return the files of all scripts and libraries."""
-    return [path for folder in LUA_FOLDERS for path in sorted(folder.rglob("*.lua"))]
 
 
 @cache
@@ -89,17 +73,20 @@ def read_contract(path: Path) -> dict[str, list[str]]:
 @cache
 def list_libraries(path: Path) -> tuple[Path, ...]:
     """Return the files in lua/lib/ that a Lua file needs. Each comes after the files that it uses itself."""
+    own_libraries = path.parent if path.parent.name == "lib" else path.parent / "lib"
     ordered: dict[Path, None] = {}  # a set that keeps its order
     for name in read_contract(path).get("USES", []):
-        library = find_lua_file(f"lib/{name}")
+        library = own_libraries / f"{name}.lua"
+        if not library.exists():
+            library = LUA / "lib" / f"{name}.lua"
         ordered |= dict.fromkeys([*list_libraries(library), library])
     return tuple(ordered)
 
 
 @cache
-def script(name: str) -> Script:
-    """Return the script in `lua/<name>.lua`, with its libraries and the variables of its header."""
-    path = find_lua_file(name)
+def script(name: str, folder: Path = LUA) -> Script:
+    """Return the script in `<folder>/<name>.lua`, with its libraries and the variables of its header."""
+    path = folder / f"{name}.lua"
     library_sources = [_read_file(library) for library in list_libraries(path)]
     body = [*_declare_variables(read_contract(path)), _read_file(path)]
     source = link(library_sources, "\n".join(body)).encode()
@@ -107,9 +94,9 @@ def script(name: str) -> Script:
 
 
 @cache
-def joined_script(name: str) -> Script:
-    """Return a script that runs `lua/<name>.lua` once for each of several calls. See joined_calls.py."""
-    path = find_lua_file(name)
+def joined_script(name: str, folder: Path) -> Script:
+    """Return a script that runs `<folder>/<name>.lua` once for each of several calls. See joined_calls.py."""
+    path = folder / f"{name}.lua"
     libraries = LUA / "lib" / "joined_calls.lua", *list_libraries(path)
     library_sources = [_read_file(library) for library in libraries]
     body = [*_declare_variables(read_contract(path)), _read_file(path)]
@@ -148,12 +135,11 @@ def for_database(script: Script, database: int) -> Script:
     return replace(script, source=source, sha=hashlib.sha1(source).hexdigest().encode())
 
 
-def find_scripts(pattern: re.Pattern[bytes]) -> list[Script]:
-    """Return the scripts that have a pattern in their file or in one of their libraries, and link no others."""
-    matching = {path for path in list_lua_files() if pattern.search(_read_file(path).encode())}
-    return [script(path.stem) for path in list_script_files() if matching & {path, *list_libraries(path)}]
-
-
-def all_scripts() -> list[Script]:
-    """Return every script, also those of features."""
-    return [script(path.stem) for path in list_script_files()]
+def find_script_files(pattern: re.Pattern[bytes], folders: Iterable[Path]) -> list[Path]:
+    """Return the files of the scripts that have a pattern in their own text, or in that of one of their libraries."""
+    matching = []
+    for path in list_script_files(folders):
+        texts = [_read_file(part) for part in (path, *list_libraries(path))]
+        if any(pattern.search(text.encode()) for text in texts):
+            matching.append(path)
+    return matching

@@ -12,13 +12,13 @@ from redbroker.base import anyio_scopes
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import import_late
-from redbroker.engine import wiring
 from redbroker.engine.health.outage import Outage
 from redbroker.engine.storage_url import embedded_directory, is_embedded, is_kafka
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
     from redbroker.engine.lifetime import Lifetime
+    from redbroker.engine.redis.extensions import StorageExtensions
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.settings.config import Settings
 
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 RETRY_S = 2.0
 
 
-def preload(settings: Settings) -> None:
+def preload(settings: Settings, extensions: StorageExtensions) -> None:
     """Import the modules that every engine needs, before any connection is opened.
 
     If they were imported while a timeout runs, a slow disk could use it up, and the error would blame the server.
@@ -38,7 +38,7 @@ def preload(settings: Settings) -> None:
     if is_embedded(settings.storage_url):
         import_module("redbroker.engine.redis.embedded")
     if "+voters://" in settings.storage_url:
-        wiring.import_voters()
+        extensions.load_voters()
     # These two are needed to resolve host names.
     import_module("encodings.idna")
     with contextlib.suppress(RuntimeError):  # the main thread has ended
@@ -51,18 +51,18 @@ def preload_reading() -> None:
     import_late("redbroker.engine.roles.maintaining")
 
 
-async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:
+async def connect(settings: Settings, extensions: StorageExtensions, lifetime: Lifetime) -> RedisStorage:
     """Connect to every master. Start the embedded server first if `storage_url` asks for one."""
     if is_kafka(settings.storage_url):
         raise SettingsError("This needs Redis, but storage_url begins with kafka://; fix: use the URL of Redis.")
-    preload(settings)
+    preload(settings, extensions)
     anyio_scopes.preload_backend()
     if is_embedded(settings.storage_url):
         await _start_embedded(settings, lifetime)
         settings = resolve_embedded(settings)
     from redbroker.engine.redis.storage import RedisStorage
 
-    storage = await RedisStorage.open(settings)
+    storage = await RedisStorage.open(settings, extensions)
     lifetime.at_end(storage.close)
     return storage
 

@@ -11,7 +11,7 @@ whose first key has the same hash slot run in the order in which they were sent.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
@@ -19,7 +19,6 @@ from redbroker.base.errors import KafkaError
 if TYPE_CHECKING:
     from redbroker.engine.idleness import Idleness
     from redbroker.engine.scripts import Script
-    from redbroker.engine.wiring import QuorumReport, QuorumState
     from redbroker.metrics import RedisStats
 
 Argument = bytes | str | int | memoryview | bytearray
@@ -54,6 +53,46 @@ class PendingReply(asyncio.Future[Any]):
 
     may_have_run: bool = False
     """The call was sent before, and its reply was lost: although it fails now, it may have changed data."""
+
+
+class VotedShard(Protocol):
+    """The Redis servers that hold the same data, as voters have stored them. Each is named `host:port`."""
+
+    @property
+    def master(self) -> str:
+        """The server that accepts writes."""
+
+    @property
+    def copies(self) -> Sequence[str]:
+        """All servers, including the master."""
+
+    @property
+    def in_sync(self) -> Collection[str]:
+        """The servers that have each acknowledged write."""
+
+    @property
+    def slots(self) -> Sequence[tuple[int, int]]:
+        """The first and last hash slot of each of its ranges."""
+
+
+class VotedState(Protocol):
+    """What the core reads of the state that voters have stored. The object stays the same until that state changes."""
+
+    @property
+    def cluster_id(self) -> str:
+        """Changes if the cluster is created again."""
+
+    @property
+    def voters(self) -> Mapping[int, str]:
+        """The address of each voter, by its number."""
+
+    @property
+    def shards(self) -> Sequence[VotedShard]:
+        """All shards, in a fixed order."""
+
+    @property
+    def redis_cluster(self) -> bool:
+        """Whether the servers form a Redis Cluster. Otherwise each shard is a single server with replicas."""
 
 
 class Storage(Protocol):
@@ -148,11 +187,8 @@ class Storage(Protocol):
         """Split the replication clients in a master's INFO reply into its replicas and the others."""
 
     @property
-    def quorum(self) -> QuorumState | None:
+    def quorum(self) -> VotedState | None:
         """What the voters had stored at the last refresh of the masters; None if there are no voters."""
-
-    async def ask_voters(self, timeout_s: float) -> QuorumReport | None:
-        """Return what all voters report now, or None without voters. Never fails: the report has the errors."""
 
     async def find_stalled_slots(self, wait_s: float) -> dict[int, str]:
         """Return the master of each slot of a Redis Cluster that stays open for `wait_s`, while no key moves."""

@@ -8,6 +8,7 @@ import pytest
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.features.tier.failures import load_url_and_failures
+from redbroker.features.tier.tier import WorkerTier
 from tests.support.background import running
 from tests.support.command import as_json, command, failure
 from tests.support.notes import noted
@@ -69,7 +70,7 @@ def test_the_status_shows_failures(valkey: Server, tmp_path: Path, monkeypatch: 
             bucket.rename(tmp_path / "away")
             bucket.write_text("no folder")
             await copy(engine, topic)
-            async with running(engine.tier.run):
+            async with running(engine.part(WorkerTier).run):
                 await until(lambda: shared(engine))
 
     asyncio.run(fill())

@@ -13,6 +13,7 @@ from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import Script, script
 from redbroker.engine.slots import key_slot
+from redbroker.features import jobs
 from tests.support.clusters import Cluster
 from tests.support.rewriting_proxy import error as failing
 from tests.support.rewriting_proxy import proxy_to
@@ -136,7 +137,7 @@ async def test_a_cluster_gets_a_call_for_each_slot(cluster: Cluster, monkeypatch
 
 async def test_one_removal_lets_all_joined_calls_write_to_a_full_redis(valkey: Server) -> None:
     async with opened(valkey.url) as storage:
-        calls = JoinedCalls(storage)
+        calls = JoinedCalls(storage, folder=jobs.LUA)
         await storage.call(b"taken", "HSET", b"taken", "queue", "another")  # its call returns before any write
         valkey.command("CONFIG", "RESETSTAT")
         valkey.command("CONFIG", "SET", "maxmemory", "1")

@@ -6,13 +6,8 @@ import pytest
 from lupa import lua51
 
 from redbroker.engine.lua_linker import FUNCTION, link
-from redbroker.engine.scripts import (
-    joined_script,
-    list_libraries,
-    list_script_files,
-    read_contract,
-    script,
-)
+from redbroker.engine.scripts import joined_script, list_libraries, read_contract, script
+from tests.support.lua_files import list_script_files
 
 pytestmark = pytest.mark.slow
 
@@ -85,7 +80,7 @@ def test_each_function_is_defined_before_each_of_its_uses() -> None:
     lua = lua51.LuaRuntime(encoding=None)
     for path in list_script_files():
         names = [name for library in list_libraries(path) for _, name in FUNCTION.findall(library.read_text())]
-        for source in script(path.stem).source, joined_script(path.stem).source:
+        for source in script(path.stem, path.parent).source, joined_script(path.stem, path.parent).source:
             bytecode = lua.eval("string.dump")(lua.compile(source))
             constants = re.findall(rb"(?s)\x04.\0{7}(\w+)\0", bytecode)  # the type, the length and the text
             assert b"KEYS" in constants

@@ -10,12 +10,12 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine import keys
 from redbroker.engine.reports.activity import CLUSTER_LIMITS, LIMITS
 from redbroker.engine.rules import classic_types, consumer_group, transaction
-from redbroker.engine.scripts import list_lua_files
 from redbroker.features.jobs.rules.records import RESERVED_HEADERS
 from redbroker.features.jobs.storage.job_sets import StoredSet
 from redbroker.features.jobs.storage.keys import ResultKeys
 from redbroker.features.streams.storage.keys import TaskKeys
 from redbroker.features.tier.keys import answers_channel
+from tests.support.lua_files import list_lua_files
 
 PARTITION = TopicPartition("TOPIC", 0)
 HASH_COMMAND = re.compile(r"redis\.p?call\('H[A-Z]+', (?:[^()]|\([^()]*\))*")

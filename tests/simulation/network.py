@@ -11,9 +11,9 @@ from typing import Any
 
 import hiredis
 
-from redbroker.engine.scripts import all_scripts
 from tests.simulation.processes import Machine, Process
 from tests.simulation.redis import MASTER, REPLICA, Redis
+from tests.support.lua_files import all_scripts
 
 WAY_S = (0.0001, 0.002)
 """How long bytes need without a fault."""

@@ -12,8 +12,9 @@ import pytest
 
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.engine.scripts import Script, list_script_files
+from redbroker.engine.scripts import Script
 from redbroker.engine.slots import key_slot
+from tests.support.lua_files import list_script_files
 
 NAMES = {path.stem for path in list_script_files()}
 KEYS = {b"TIME": 0, b"INFO": 0, b"RENAME": 2, b"UNLINK": 999, b"DEL": 999, b"EXISTS": 999}

@@ -37,7 +37,7 @@ def import_all() -> None:
                 importlib.import_module(module.name)
     for name in MODULES:
         importlib.import_module(name)
-    sys.modules["redbroker.engine.scripts"].all_scripts()
+    importlib.import_module("tests.support.lua_files").all_scripts()
 
 
 def serve(requests: socket.socket) -> tuple[dict[str, Any], list[int]]:

@@ -22,6 +22,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, api
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.server import Server
+from redbroker.engine import Engine
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.metadata.features import Levels, common_levels
 from redbroker.metrics import RedisStats
@@ -131,13 +132,16 @@ class RawEngine:
         self.topics = SimpleNamespace(configs=SimpleNamespace(broker={}), losses=0, get={}.get, watch=lambda call: None)
         self.groups = SimpleNamespace(rebalances={}, limit_patterns=lambda visible: None)
         self.transactions = SimpleNamespace(ended={})
-        self.storage = SimpleNamespace(stats=RedisStats(), quorum=None)
+        self.storage = SimpleNamespace(stats=RedisStats(), quorum=None, call=nothing)
         self.status = RawStatus()
         self.own_rules = SimpleNamespace(publish=lambda process: None)
         self.cache_sweeper = SimpleNamespace(add=lambda *callbacks: None, run=nothing)
         self.janitor = SimpleNamespace(stats=JanitorStats())
         self.log = SimpleNamespace(keep_recent=lambda bytes_max: SimpleNamespace(nbytes=0))
-        self.maintaining = SimpleNamespace(open_tier=nothing, run_tier=nothing, opened_tier=None)
+        self.settings = Settings()
+        self._parts: dict[object, Any] = {}
+
+    part = Engine.part
 
 
 class RawStatus:

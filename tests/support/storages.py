@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import Script
@@ -45,7 +46,7 @@ def keys_of(name: str) -> tuple[bytes, bytes]:
 @contextlib.asynccontextmanager
 async def opened(url: str, **settings: Any) -> AsyncIterator[RedisStorage]:
     """Open a storage during the block."""
-    storage = await RedisStorage.open(Settings(storage_url=url, **settings))
+    storage = await RedisStorage.open(Settings(storage_url=url, **settings), EXTENSIONS)
     try:
         yield storage
     finally:

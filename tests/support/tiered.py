@@ -11,6 +11,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.log import Append, Appended, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.features.tier.snapshots import Snapshots
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 
@@ -25,7 +26,7 @@ async def tiered_engine(url: str, bucket: Path | str, *, port: int = 9092, **set
     tier_url = bucket if isinstance(bucket, str) else f"file://{bucket}"
     given = {"tier_object_bytes": 20_000, "tier_upload_ms": 100, "num_partitions": 1} | settings
     async with open_engine(Settings(storage_url=url, tier_url=tier_url, **given)) as engine:
-        await engine.tier.open()
+        await engine.part(WorkerTier).open()
         await engine.workers.register("127.0.0.1", port)
         yield engine
 
@@ -43,9 +44,9 @@ async def put(engine: Engine, topic: Topic, count: int, *, at_ms: int = 1_000, s
 
 async def copy(engine: Engine, topic: Topic) -> None:
     """Copy all that is due, and let retention remove what it may."""
-    assert engine.tier.copying is not None
+    assert engine.part(WorkerTier).copying is not None
     partition = engine.log.partitions.get(topic, 0)
-    await engine.tier.copying.copy_all([partition])
+    await engine.part(WorkerTier).copying.copy_all([partition])
     while (await engine.janitor.retention.step(partition))[1]:
         pass
 
@@ -60,30 +61,34 @@ async def copied_topic(engine: Engine, batches: int, configs: dict[str, str] = L
 
 def snapshots(engine: Engine) -> Snapshots:
     """The snapshots of this cluster, for a worker that has written none."""
-    assert engine.tier.bucket is not None
-    assert engine.tier.owner is not None
+    assert engine.part(WorkerTier).bucket is not None
+    assert engine.part(WorkerTier).owner is not None
     return Snapshots(
-        engine.storage, engine.settings.key_prefix, engine.tier.bucket, engine.cluster_id, engine.tier.owner
+        engine.storage,
+        engine.settings.key_prefix,
+        engine.part(WorkerTier).bucket,
+        engine.cluster_id,
+        engine.part(WorkerTier).owner,
     )
 
 
 async def write_snapshot(engine: Engine) -> None:
     """Write a snapshot, as a worker does each minute."""
-    assert engine.tier.owner is not None
-    await engine.tier.owner.claim()
+    assert engine.part(WorkerTier).owner is not None
+    await engine.part(WorkerTier).owner.claim()
     assert await snapshots(engine).write(1)
 
 
 async def in_bucket(engine: Engine) -> list[str]:
     """The paths of all objects with records, without the cluster id."""
-    assert engine.tier.bucket is not None
+    assert engine.part(WorkerTier).bucket is not None
     prefix = f"{engine.cluster_id}/log/"
-    return [path.removeprefix(prefix) async for page in engine.tier.bucket.list(prefix) for path, _ in page]
+    return [path.removeprefix(prefix) async for page in engine.part(WorkerTier).bucket.list(prefix) for path, _ in page]
 
 
 async def clean(engine: Engine, *topics: Topic, due: bool = True) -> None:
     """Delete old objects, as a worker does each minute. `due`: as if an hour had passed."""
-    cleaning = engine.tier.cleaning
+    cleaning = engine.part(WorkerTier).cleaning
     partitions = [engine.log.partitions.get(topic, 0) for topic in topics]
     assert cleaning is not None
     if due:

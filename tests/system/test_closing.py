@@ -23,7 +23,7 @@ from redbroker.settings.config import Settings
 settings = Settings(storage_url=sys.argv[1])
 
 async def after_a_failover():
-    storage = await RedisStorage.open(settings)
+    storage = await RedisStorage.open(settings, EXTENSIONS)
     last = list(storage.masters.nodes)[-1]  # it can still reply while the others are closed
     key = next(key for key in storage.find_probe_keys().values() if storage.master_of(key) == last)
     print(key_slot(key), flush=True)
@@ -50,7 +50,7 @@ async def a_redirect_arrives_during_the_close():
 
 async def the_opening_is_cancelled():
     for iterations in itertools.count():
-        opening = asyncio.create_task(RedisStorage.open(settings))
+        opening = asyncio.create_task(RedisStorage.open(settings, EXTENSIONS))
         for _ in range(iterations):
             time.sleep(0.001)
             await asyncio.sleep(0)

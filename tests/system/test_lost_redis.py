@@ -10,6 +10,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from redbroker.app.wiring.engine import open_engine
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.servers import Server, wait_until
@@ -66,7 +67,7 @@ def values(reader: Consumer, count: int) -> list[int]:
 
 async def prepare(settings: Settings) -> None:
     async with open_engine(settings) as engine:
-        await engine.tier.open()
+        await engine.part(WorkerTier).open()
         await write_snapshot(engine)
 
 

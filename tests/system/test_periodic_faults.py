@@ -16,6 +16,7 @@ from redbroker.features.jobs.app.locked_partition import LockedPartition
 from redbroker.features.jobs.app.outages.job_outages import JobOutages
 from redbroker.features.jobs.app.reporter import Reporter
 from redbroker.features.tier import owner
+from redbroker.features.tier.tier import WorkerTier
 from tests.support.apps import instance_of
 from tests.support.background import running
 from tests.support.raw import connected, serving_raw
@@ -64,7 +65,7 @@ async def test_the_tier_stops_a_worker_that_has_an_old_cluster_id(
     async with tiered_engine(valkey.url, tmp_path) as engine:
         valkey.command("SET", MetaKeys(engine.settings.key_prefix).cluster, "other")
         with pytest.raises(KafkaError, match="restart the worker"):
-            await asyncio.wait_for(engine.tier.run(), 30)
+            await asyncio.wait_for(engine.part(WorkerTier).run(), 30)
 
 
 @pytest.mark.virtual_time

@@ -7,6 +7,7 @@ import pytest
 
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import PendingReply
+from redbroker.features import streams
 from tests.support.engines import engine_on
 from tests.support.servers import Server
 from tests.support.unreliable import Unreliable
@@ -24,7 +25,7 @@ async def test_on_done_is_called_once_with_the_reply_of_the_caller(
     async with engine_on(valkey) as engine:
         unreliable = Unreliable(engine, dice, share=1 if fault else 0)
         keys = (b"{test}:task", b"{test}:outbox")
-        reply = engine.storage.run(script("take_task"), keys, ("owner", 1), on_done=replies.append)
+        reply = engine.storage.run(script("take_task", streams.LUA), keys, ("owner", 1), on_done=replies.append)
         await unreliable.close()
         await asyncio.wait([reply])
     has_failed = reply.exception() is not None

@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.handlers.runner import SubscriptionRunner
     from redbroker.app.hosting import declarer, restarts
+    from redbroker.app.wiring.connection import Connection
     from redbroker.base.progress import DueStep
-    from redbroker.client.connection import Connection
     from redbroker.client.types import ConsumerRecord
 else:
     declarer = LateModule("redbroker.app.hosting.declarer")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.app.sending.result_buffer import Results
     from redbroker.app.topics.creation import AppTopics
     from redbroker.app.topics.declared import DeclaredTopic
-    from redbroker.client.connection import Connection
+    from redbroker.app.wiring.connection import Connection
     from redbroker.client.producer.producer import Producer
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.client.remote.engine import RemoteEngine

@@ -21,7 +21,7 @@ from redbroker.engine.storage import Address, parse_address
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.engine.wiring import QuorumState, Shard
+    from redbroker.engine.storage import VotedShard, VotedState
 
 FIRST_COPY_ID = 20_001
 """The node id of the first copy of the first shard. The others follow in the order of `redbroker cluster status`."""
@@ -62,7 +62,7 @@ class Copies:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._state: QuorumState | None = None
+        self._state: VotedState | None = None
         self._replicas_by_address: dict[Address, Replicas] = {}
         self._slots_by_shard: list[Any] = []
         self._version = object()
@@ -125,7 +125,7 @@ class Copies:
         finally:
             self._read_task = None
 
-    def _apply_state(self, state: QuorumState) -> None:
+    def _apply_state(self, state: VotedState) -> None:
         """Compute the Kafka replicas of each shard from the voters' state. If they have changed, replace `_version`.
 
         The replicas are stored under the address of every Redis server in the shard, not only of its master. So they
@@ -145,7 +145,7 @@ class Copies:
             self._slots_by_shard = slots_by_shard
             self._version = object()
 
-    def _number_copies(self, shard: Shard, first_node_id: int) -> Replicas:
+    def _number_copies(self, shard: VotedShard, first_node_id: int) -> Replicas:
         """Give the Redis servers of a shard consecutive node ids, and return those of the replicas, without the master.
 
         A replica is in sync if the voters list it as in sync and it is connected to the master. If they list it but it

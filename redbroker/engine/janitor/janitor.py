@@ -15,8 +15,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
@@ -25,20 +24,17 @@ from redbroker.engine.janitor.intervals import Intervals
 from redbroker.engine.janitor.retention import Retention
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.scripts import script
-from redbroker.engine.wiring import import_finished_jobs
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
-    from redbroker.engine.janitor.other_groups import OtherGroups
+    from redbroker.engine.janitor.retention import BucketRetention
     from redbroker.engine.janitor.unread import UnreadCounter
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.metadata.workers import Workers
-    from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
-    from redbroker.engine.wiring import FinishedJobs
     from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
@@ -78,6 +74,13 @@ class DirtyState(NamedTuple):
         return self.dirty_bytes / max(1, self.clean_bytes + self.dirty_bytes)
 
 
+class QueueCleaner(Protocol):
+    """Deletes the finished jobs of queues."""
+
+    async def delete_with_keys(self, partition: Partition, queue: str, keep_ms: int, now_ms: int) -> None:
+        """Delete the finished jobs that are older than `keep_ms`, and their unique keys. Raises KafkaError."""
+
+
 class Janitor:
     """Runs retention and compaction."""
 
@@ -85,23 +88,22 @@ class Janitor:
         self,
         storage: Storage,
         log: Log,
-        shares: Shares,
-        get_other_groups: Callable[[], OtherGroups],
         topics: Topics,
         workers: Workers,
         settings: Settings,
         pressure: Pressure,
         open_counter: Callable[[], Awaitable[UnreadCounter | None]],
+        get_queue_cleaner: Callable[[], QueueCleaner],
+        create_bucket_retention: Callable[[], BucketRetention],
     ) -> None:
         self._storage = storage
         self._partitions = log.partitions
-        self._shares = shares
         self._settings = settings
         self._topics = topics
         self._workers = workers
         self._pressure = pressure
         self._log = log
-        self._get_other_groups = get_other_groups
+        self._get_queue_cleaner = get_queue_cleaner
         self._intervals = Intervals(settings, topics.configs, pressure)
         self._now_s = asyncio.get_running_loop().time
         self.trimmed_s = self._now_s()
@@ -116,21 +118,9 @@ class Janitor:
             settings=settings,
             pressure=pressure,
             stats=self.stats,
+            create_bucket_retention=create_bucket_retention,
             on_error=lambda error: self.on_error(error),
             open_counter=open_counter,
-        )
-
-    @cached_property
-    def finished_jobs(self) -> FinishedJobs:
-        """Deletes finished jobs. It needs groups, which a sender builds only if there are queues."""
-        return import_finished_jobs()(
-            log=self._log,
-            shares=self._shares,
-            other_groups=self._get_other_groups(),
-            open_counter=self.retention.open_counter,
-            settings=self._settings,
-            pressure=self._pressure,
-            stats=self.stats,
         )
 
     async def trim_regularly(self) -> None:
@@ -192,7 +182,7 @@ class Janitor:
                 keep_rule = find_keep_rule(partition.topic.name)  # it may have changed meanwhile
                 if keep_rule is not None:
                     queue, keep_ms = keep_rule
-                    await self.finished_jobs.delete_with_keys(partition, queue, keep_ms, now_ms)
+                    await self._get_queue_cleaner().delete_with_keys(partition, queue, keep_ms, now_ms)
             except KafkaError as error:
                 log.debug("%s: finished jobs will be deleted later: %s", partition.name, error)
                 self.on_error(error)

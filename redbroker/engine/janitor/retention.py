@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.background import wait_for_event
 from redbroker.base.errors import KafkaError
@@ -22,7 +22,6 @@ from redbroker.engine.janitor.election import UNREACHABLE
 from redbroker.engine.janitor.intervals import SPEEDUP
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES
 from redbroker.engine.scripts import script
-from redbroker.engine.wiring import import_tiered_retention
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.storage import Address, Storage
-    from redbroker.engine.wiring import TieredRetention
     from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
@@ -66,6 +64,16 @@ class Round:
         self.counting_s = 0.0
 
 
+class BucketRetention(Protocol):
+    """The steps of retention for partitions that have records in the bucket."""
+
+    async def delete_expired(self, partition: Partition, *, by_age: bool, start_max: int) -> list[int]:
+        """Delete some expired batches, and return the fields of a `Step`."""
+
+    async def leave_bucket(self, partition: Partition, copied_end_offset: int) -> None:
+        """Give up all records of a partition in the bucket. `copied_end_offset` is the first offset after them."""
+
+
 class Retention:
     """Deletes the expired batches of partitions."""
 
@@ -77,6 +85,7 @@ class Retention:
         settings: Settings,
         pressure: Pressure,
         stats: JanitorStats,
+        create_bucket_retention: Callable[[], BucketRetention],
         on_error: Callable[[KafkaError], None] = lambda error: None,
         open_counter: Callable[[], Awaitable[UnreadCounter | None]] = lambda: asyncio.sleep(0),
     ) -> None:
@@ -86,6 +95,7 @@ class Retention:
         self._stats = stats
         self._partitions = partitions
         self._topics = topics
+        self._create_bucket_retention = create_bucket_retention
         self._script = script("retain")
         self.on_error = on_error
         self.open_counter = open_counter
@@ -233,5 +243,5 @@ class Retention:
         return await self._finish_step(partition, reply)
 
     @cached_property
-    def _tiered(self) -> TieredRetention:
-        return import_tiered_retention()(self._storage, self._partitions, self._pressure)
+    def _tiered(self) -> BucketRetention:
+        return self._create_bucket_retention()

@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogState, Partition
-from redbroker.engine.scripts import script
+from redbroker.engine.scripts import Script, script
 from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_batch_headers, new_tuple
 
@@ -65,6 +65,13 @@ class Tier(Protocol):
 
         Raises a retriable error if this process has no access to the bucket. A worker then restores it.
         """
+
+
+class ClosableTier(Tier, Protocol):
+    """A `Tier` that waits for workers in the background."""
+
+    async def close(self) -> None:
+        """Stop waiting."""
 
 
 class AbortedRange(NamedTuple):
@@ -143,7 +150,7 @@ def _list_keys_to_clear(keys: PartitionKeys) -> tuple[bytes, ...]:
     return *log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue
 
 
-async def run_with_share_keys(storage: Storage, name: str, keys: Sequence[bytes], args: Sequence[Any]) -> Any:
+async def run_with_share_keys(storage: Storage, lua_script: Script, keys: Sequence[bytes], args: Sequence[Any]) -> Any:
     """Run a script that uses the keys of all share groups of a partition (lib/share_keys.lua), and return its reply.
 
     A call must name all keys that its script uses, but only Redis knows the groups. So the script replies with the keys
@@ -151,7 +158,7 @@ async def run_with_share_keys(storage: Storage, name: str, keys: Sequence[bytes]
     """
     share_keys: Sequence[bytes] = ()
     for _ in range(DECLARE_ATTEMPTS):
-        reply = await storage.run(script(name), (*keys, *share_keys), args)
+        reply = await storage.run(lua_script, (*keys, *share_keys), args)
         if not isinstance(reply, list) or reply[0] != b"undeclared":
             return reply
         share_keys = reply[1]
@@ -318,7 +325,7 @@ class Partitions:
         """
         keys = _list_keys_to_clear(self.get(topic, partition_index).keys)
         args = (topic.hex, topic.created_ms, int(again))
-        return bool(await run_with_share_keys(self._storage, "open_partition", keys, args))
+        return bool(await run_with_share_keys(self._storage, script("open_partition"), keys, args))
 
     async def open_all(self, topic: Topic, indexes: Sequence[int]) -> None:
         """Create the missing logs of up to `STEP_LOGS` partitions.
@@ -361,7 +368,7 @@ class Partitions:
         log_keys = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
         await run_with_share_keys(
             self._storage,
-            "delete_partition",
+            script("delete_partition"),
             (*log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue, keys.resending),
             (topic.hex, topic.created_ms, DROPPED_MARKER_MS, self._track_expiry(keys.state, DROPPED_MARKER_MS)),
         )

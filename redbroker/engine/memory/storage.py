@@ -93,9 +93,6 @@ class MemoryStorage:
         """Return no rejections: memory accepts all writes."""
         return {}
 
-    async def ask_voters(self, timeout_s: float) -> None:
-        """Return None: there are no voters."""
-
     def slots(self) -> dict[str, int]:
         """Return no slots: memory has no masters."""
         return {}

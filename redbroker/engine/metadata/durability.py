@@ -10,10 +10,11 @@ Groups, committed offsets and metadata have no topic config. As for Kafka's inte
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.scripts import script
+from redbroker.engine.scripts import LUA, script
 from redbroker.engine.slots import SLOTS, key_slot
 
 if TYPE_CHECKING:
@@ -138,6 +139,7 @@ class Durability:
         keys: tuple[bytes, ...],
         args: Sequence[Any],
         *,
+        folder: Path = LUA,
         repeatable: bool = True,
         required: bool = False,
     ) -> Any:
@@ -152,7 +154,7 @@ class Durability:
         slot = key_slot(keys[0])
         replicas = self.required_copies(topic=None, slot=slot) - 1
         reply, acked = await storage.run_acked(
-            script(operation), keys, args, replicas=replicas, timeout_ms=self._timeout_ms
+            script(operation, folder), keys, args, replicas=replicas, timeout_ms=self._timeout_ms
         )
         if acked < replicas:
             confirmers = "not all copies in sync" if self._in_sync_min else f"only {acked} of {replicas} replicas"

@@ -27,7 +27,6 @@ from redbroker.engine.redis.topology import (
 )
 from redbroker.engine.redis.url_options import build_url_error
 from redbroker.engine.storage import Address, StorageError, parse_hash, parse_info
-from redbroker.engine.wiring import import_voters
 
 ASKED_NODES_MAX = 8
 OTHER_REPLIES_S = 0.05
@@ -43,13 +42,11 @@ SINGLE_SLOT = ((0, 0),)
 async def discover(target: Target, known_masters: Iterable[Address] = (), *, timeout_s: float = TIMEOUT_S) -> Topology:
     """Return the masters and their replicas. `known_masters` are those seen before, which are asked too.
 
-    Raises `StorageError` with the errors of all servers that were asked.
+    With voters, use `Voters.discover` instead. Raises `StorageError` with the errors of all servers that were asked.
     """
     if target.sentinel:
         requests = [_ask_sentinel(seed, target, timeout_s) for seed in target.seeds]
         return await select_newest(target.seeds, requests, timeout_s)
-    if target.voters:
-        return await import_voters().discover(target, knows_masters=bool(known_masters), timeout_s=timeout_s)
     addresses = list(dict.fromkeys((*target.seeds, *known_masters)))
     random.shuffle(addresses)
     addresses = addresses[:ASKED_NODES_MAX]

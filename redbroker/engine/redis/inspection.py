@@ -27,7 +27,6 @@ from redbroker.engine.redis.permissions import (
 from redbroker.engine.redis.queries import ask, describe_connection_error, read_pairs
 from redbroker.engine.storage import Address, Argument, parse_info
 from redbroker.engine.storage_url import is_embedded, read_free_disk_bytes
-from redbroker.engine.wiring import import_voters
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
@@ -254,17 +253,18 @@ def _check_for_voters(
 ) -> list[Finding]:
     """Check the settings of a master or replica that matter only if voters select the masters."""
     state = storage.topology.quorum
-    if state is None:
+    if state is None or storage.voters is None:
         return []
-    return import_voters().check_copy(server, info, config, state)
+    return storage.voters.check_copy(server, info, config, state)
 
 
 async def check_quorum(storage: Storage) -> list[Finding]:
     """Check the voters, and the copies of each shard. Even with `strict`, these findings do not stop a worker."""
-    report = await storage.ask_voters(REPLICA_TIMEOUT_S)
-    if report is None:
+    if storage.quorum is None:
         return []
-    return await import_voters().inspect(report, cast("RedisStorage", storage).target)
+    redis = cast("RedisStorage", storage)
+    assert redis.voters is not None  # they have stored that state
+    return await redis.voters.inspect(storage.quorum, redis.target)
 
 
 async def check_memory(storage: Storage, settings: Settings, evictable: Mapping[str, int]) -> list[Finding]:
@@ -350,7 +350,7 @@ def _check_server_memory(
 
 
 def _select_config_names(storage: RedisStorage) -> tuple[str, ...]:
-    return CONFIGS + import_voters().config_names if storage.keeps_in_sync else CONFIGS
+    return CONFIGS + storage.voters.config_names if storage.voters else CONFIGS
 
 
 async def _ask_masters(storage: Storage, *command: str) -> dict[str, Any]:

@@ -30,18 +30,18 @@ from redbroker.engine.redis.resp import ScriptPrefix, encode
 from redbroker.engine.redis.routing.router import CommandRouter
 from redbroker.engine.redis.routing.script_cache import ScriptCache
 from redbroker.engine.redis.routing.topology_check import TopologyCheck
+from redbroker.engine.redis.service.library import build_library
 from redbroker.engine.redis.service.service import Service
 from redbroker.engine.redis.target import Target, parse_target
 from redbroker.engine.redis.topology import Topology
-from redbroker.engine.scripts import Script
+from redbroker.engine.scripts import LUA, Script
 from redbroker.engine.slots import SLOTS, key_slot
-from redbroker.engine.storage import Address, Argument, PendingReply, ReplicaSource
-from redbroker.engine.wiring import import_voters
+from redbroker.engine.storage import Address, Argument, PendingReply, ReplicaSource, VotedState
 from redbroker.metrics import RedisStats
 from redbroker.settings.config import Settings
 
 if TYPE_CHECKING:
-    from redbroker.engine.wiring import QuorumReport, QuorumState
+    from redbroker.engine.redis.extensions import StorageExtensions, Voters
 
 OTHER_MASTERS_S = 0.2
 """How long a process that starts waits for a master without metadata. It may be down."""
@@ -62,9 +62,11 @@ class ConfigAccess:
 class RedisStorage:
     """Implements `engine.storage.Storage`. Opened with `RedisStorage.open`."""
 
-    def __init__(self, settings: Settings, target: Target, topology: Topology) -> None:
+    def __init__(self, settings: Settings, target: Target, topology: Topology, voters: Voters | None) -> None:
         self.settings = settings
         self.target = target
+        self.voters = voters
+        """None unless `storage_url` names voters."""
         self.stats = RedisStats()
         self.idleness = Idleness()
         self.keeps_in_sync = topology.quorum is not None
@@ -74,7 +76,7 @@ class RedisStorage:
         self.config_access = ConfigAccess()
         self._loop = asyncio.get_running_loop()
         self._scripts = ScriptCache(self.database)
-        self._router = CommandRouter(self, settings, target, topology, self._scripts)
+        self._router = CommandRouter(self, settings, target, topology, self._scripts, voters)
         self._routes = self._router.routes
         self.masters = self._router.masters
         self.masters.on_refresh(self._stop_mixing_slots_in_cluster)
@@ -84,17 +86,19 @@ class RedisStorage:
             self._login_renewal = self._loop.create_task(renew_logins(target.access, self.masters.list_connections))
 
     @classmethod
-    async def open(cls, settings: Settings) -> RedisStorage:
+    async def open(cls, settings: Settings, extensions: StorageExtensions) -> RedisStorage:
         """Find the masters and connect. Raises `StorageError`, which names the setting to change."""
         target = parse_target(settings)
-        topology = await discover(target, timeout_s=settings.storage_timeout_ms / 1000)
-        storage = cls(settings, target, topology)
+        voters = extensions.load_voters() if target.voters else None
+        find_masters = voters.discover if voters else discover
+        topology = await find_masters(target, timeout_s=settings.storage_timeout_ms / 1000)
+        storage = cls(settings, target, topology, voters)
         try:
             await storage._wait_for_connections()
         except asyncio.CancelledError:
             await storage.close()
             raise
-        storage._detect_service()
+        storage._detect_service(extensions)
         return storage
 
     async def _wait_for_connections(self) -> None:
@@ -106,7 +110,7 @@ class RedisStorage:
         await asyncio.wait([metadata_task], timeout=self.settings.storage_timeout_ms / 1000)
         await asyncio.wait(connect_tasks, timeout=OTHER_MASTERS_S)
 
-    def _detect_service(self) -> None:
+    def _detect_service(self, extensions: StorageExtensions) -> None:
         """Detect a managed service that forbids INFO in scripts, and switch to Redis functions that do without it.
 
         Each connection has sent `INFO_PROBE` with its login. The reply is empty if scripts can run INFO, and otherwise
@@ -116,7 +120,8 @@ class RedisStorage:
         for _, connection in self.masters.list_connections():
             problem = connection.first_replies[-1]  # the reply to `INFO_PROBE`
             if problem and isinstance(problem, bytes):
-                self.service = Service(problem.decode())
+                library = build_library((LUA, *extensions.list_lua_folders()))
+                self.service = Service(problem.decode(), library)
                 self.mixes_slots = False
                 self._router.switch_to_service(self.service)
                 return
@@ -172,7 +177,7 @@ class RedisStorage:
         return self.topology.is_redis_cluster
 
     @property
-    def quorum(self) -> QuorumState | None:
+    def quorum(self) -> VotedState | None:
         """What the voters had stored at the last refresh of the masters; None if there are no voters."""
         return self.masters.topology.quorum
 
@@ -211,13 +216,6 @@ class RedisStorage:
     def non_replicas(self, slot: int) -> bytes:
         """Return the clients that replicate from the master of a slot but are no replicas, written as in INFO."""
         return self._routes.get_owner(slot).acked.non_replicas
-
-    async def ask_voters(self, timeout_s: float) -> QuorumReport | None:
-        """Return what all voters report now, or None without voters. Never fails: the report has the errors."""
-        state = self.topology.quorum
-        if state is None:
-            return None
-        return await import_voters().read_report(state, self.target.seed_access, timeout_s)
 
     async def find_stalled_slots(self, wait_s: float) -> dict[int, str]:
         """Return the master of each slot of a Redis Cluster that stays open for `wait_s`, while no key moves."""

@@ -2,14 +2,11 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from redbroker.engine.keys import copies_key
 from redbroker.engine.redis.replicas import Names, Replica, names_of
-from redbroker.engine.storage import Address
-
-if TYPE_CHECKING:
-    from redbroker.engine.wiring import QuorumState
+from redbroker.engine.storage import Address, VotedState
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +57,7 @@ class Topology:
     """Identifies the data of a master that was found without a cluster and without Sentinel."""
     server_ids: frozenset[str] = frozenset()
     """Identifies its server (see `read_master_ids`): after a failover, the same address can lead to another one."""
-    quorum: QuorumState | None = None
+    quorum: VotedState | None = None
     """What the voters have stored, if `storage_url` names voters."""
 
     @property

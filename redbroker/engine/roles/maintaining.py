@@ -1,7 +1,7 @@
 """The role that looks after the data of all teams. Each worker has it; without workers, the elected process."""
 
 import contextlib
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
@@ -10,13 +10,11 @@ from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
 from redbroker.engine.janitor.cache_sweeper import CacheSweeper
 from redbroker.engine.janitor.janitor import Janitor
 from redbroker.engine.keys import MetaKeys
-from redbroker.engine.wiring import import_tiered_retention, import_worker_tier
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.janitor.unread import UnreadCounter
     from redbroker.engine.lifetime import Task
-    from redbroker.engine.wiring import WorkerTier
 
 GROUPS_CHECK_S = 30.0
 SHORT_MEMORY_CHECK_S = 1.0
@@ -32,16 +30,14 @@ class Maintaining:
         self.janitor = Janitor(
             storage=engine.storage,
             log=engine.log,
-            shares=engine.shares,
-            get_other_groups=lambda: engine.reading.other_groups,
             topics=engine.topics,
             workers=engine.workers,
             settings=engine.settings,
             pressure=engine.pressure,
             open_counter=self._open_unread_counter,
+            get_queue_cleaner=partial(engine.extensions.get_queue_cleaner, engine),
+            create_bucket_retention=partial(engine.extensions.create_bucket_retention, engine),
         )
-        self.opened_tier: WorkerTier | None = None
-        """Set by `open_tier`, if there is a bucket."""
 
     def list_tasks(self) -> list[Task]:
         """Return the periodic tasks. A mere sender does not compact here: see `Candidate`."""
@@ -62,41 +58,6 @@ class Maintaining:
             engine.log.partitions.forget_deleted, engine.reading.held_up.forget_deleted, engine.workers.forget_deleted
         )
         return sweeper
-
-    @cached_property
-    def tier(self) -> WorkerTier:
-        """The bucket, as a worker uses it. Without the need for one, use `opened_tier`, which imports nothing."""
-        engine = self._engine
-        tier = import_worker_tier()(
-            storage=engine.storage,
-            keys=MetaKeys(engine.settings.key_prefix),
-            settings=engine.settings,
-            cluster_id=engine.cluster_id,
-            partitions=engine.log.partitions,
-            topics=engine.topics,
-            workers=engine.workers,
-            durability=engine.durability,
-            pressure=engine.pressure,
-            notifications=engine.notifications,
-            own_partitions=self.janitor.list_led_partitions,
-            trim=self.janitor.retention.run,
-        )
-        engine.lifetime.at_end(tier.close)
-        return tier
-
-    async def open_tier(self, tier_url: str | None) -> None:
-        """Begin to use the bucket of this cluster or of `tier_url`, if there is one. Raises StorageError."""
-        engine = self._engine
-        key = MetaKeys(engine.settings.key_prefix).tier
-        if tier_url or await engine.storage.call(key, "HGET", key, "url"):
-            import_tiered_retention()  # now, because timeouts run once the worker serves
-            await self.tier.open()
-            self.opened_tier = self.tier
-
-    async def run_tier(self) -> None:
-        """Copy records to the bucket, and delete old objects. Returns only if `open_tier` has found no bucket."""
-        if self.opened_tier is not None:
-            await self.opened_tier.run()
 
     async def _watch_memory(self) -> None:
         """Check the memory also while this sender is idle, because retention must hurry when it is short."""

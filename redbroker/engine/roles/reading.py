@@ -31,7 +31,6 @@ from redbroker.engine.transactions.members import abort_member_transactions
 from redbroker.engine.transactions.outages import Outages
 from redbroker.engine.transactions.transactions import Transactions
 from redbroker.engine.transactions.writes import TransactionalWrites
-from redbroker.engine.wiring import import_cancelled_jobs, import_job_parts
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -81,7 +80,7 @@ class Reading:
         )
 
     def _build_cancellations(self) -> Cancellations:
-        return import_cancelled_jobs()(self._engine.part(import_job_parts()).results, self._engine.delayed)
+        return self._engine.extensions.create_cancellations(self._engine)
 
     def _build_groups(self, engine: Engine) -> None:
         self.deleted_unread = DeletedUnread(engine.storage, engine.activity, engine.topics, engine.settings.key_prefix)

@@ -23,7 +23,6 @@ from redbroker.engine.redis.neighbours import Evictable
 from redbroker.engine.reports.activity import Activity
 from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.shares import Shares
-from redbroker.engine.wiring import import_relayed_tier
 
 if TYPE_CHECKING:
     import asyncio
@@ -32,12 +31,11 @@ if TYPE_CHECKING:
     from redbroker.engine.extensions import Extensions
     from redbroker.engine.lifetime import Lifetime, Task
     from redbroker.engine.log.partition import Partition
-    from redbroker.engine.log.partitions import TierRecords, TimedOffset
+    from redbroker.engine.log.partitions import ClosableTier, TierRecords, TimedOffset
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.storage import Storage
-    from redbroker.engine.wiring import RelayedTier
     from redbroker.settings.config import Settings
 
 
@@ -128,9 +126,6 @@ def build_engine(
         is_paused=topics.configs.is_paused,
         on_dead=lambda share, ranges: engine.dead_letters.copy(share, ranges),
     )
-    relayed_tier = LateRelay(storage, settings, workers, notifications)
-    log.partitions.tier = relayed_tier
-    lifetime.at_end(relayed_tier.close)
     delayed = Delayed(shares, pressure)
     lost_writes = LostWrites(topics, log, log.get_master, asks_masters=True, idleness=storage.idleness)
     # `lost_writes` needs the log and the topics, and they report to it.
@@ -159,6 +154,9 @@ def build_engine(
         producer_ids=ProducerIds(),
         own_rules=OwnRules(storage, keys, topics.configs, lifetime),
     )
+    relay = engine.part(LateRelay)
+    log.partitions.tier = relay
+    lifetime.at_end(relay.close)
     return engine
 
 
@@ -171,20 +169,17 @@ def _report_vanished_topic(log: Log, lost_writes: LostWrites, topic: Topic) -> N
 class LateRelay:
     """How a process without a bucket reads tiered topics. A topic can become tiered at any time.
 
-    It implements `Tier` with a `RelayedTier`, which it imports and builds at the first call.
+    It implements `Tier` with the reader of the extensions, which it creates at the first call.
     """
 
-    def __init__(self, storage: Storage, settings: Settings, workers: Workers, notifications: Notifications) -> None:
-        self._storage = storage
-        self._settings = settings
-        self._workers = workers
-        self._notifications = notifications
-        self._relay: RelayedTier | None = None
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._relay: ClosableTier | None = None
 
-    def ensure_relay(self) -> RelayedTier:
+    def ensure_relay(self) -> ClosableTier:
         """Return the relay. The first call builds it."""
         if self._relay is None:
-            self._relay = import_relayed_tier()(self._storage, self._settings, self._workers, self._notifications)
+            self._relay = self._engine.extensions.create_tier_reader(self._engine)
         return self._relay
 
     def read(self, partition: Partition, offset: int, nbytes: int) -> TierRecords | asyncio.Future[None] | KafkaError:

@@ -13,6 +13,7 @@ import contextlib
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -21,7 +22,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import ShareKeys
 from redbroker.engine.loads import check_loads, count_reply
 from redbroker.engine.log.partitions import run_with_share_keys
-from redbroker.engine.scripts import script
+from redbroker.engine.scripts import LUA, script
 from redbroker.engine.slots import key_slot
 
 if TYPE_CHECKING:
@@ -401,7 +402,7 @@ class SharePartition:
         """
         keys = self.partition.keys.state, self.partition.keys.shares, self.keys.cancelled
         args = self.partition.topic.hex, self.group, int(alone)
-        return int(await run_with_share_keys(self._shares.storage, "first_unfinished", keys, args))
+        return int(await run_with_share_keys(self._shares.storage, script("first_unfinished"), keys, args))
 
     async def load_unfinished(self, end: int, *, alone: bool = False) -> tuple[int, list[tuple[int, int]]]:
         """Return how far all share groups of the partition have acquired its records, and which are unfinished.
@@ -417,7 +418,7 @@ class SharePartition:
         while acquired_end < end and not is_complete:
             args = self.partition.topic.hex, acquired_end, self.group, int(alone)
             acquired_end, is_complete, page = await run_with_share_keys(
-                self._shares.storage, "unfinished_ranges", keys, args
+                self._shares.storage, script("unfinished_ranges"), keys, args
             )
             ranges += page
         # Merge the ranges that overlap or are adjacent.
@@ -538,12 +539,14 @@ class Shares:
         self.format_copies_advice = format_copies_advice
         """Returns advice on missing copies that ends an error message, by topic and hash slot."""
 
-    async def write(self, topic: Topic, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Any:
+    async def write(
+        self, topic: Topic, operation: str, keys: tuple[bytes, ...], args: Sequence[Any], *, folder: Path = LUA
+    ) -> Any:
         """Run a script for a partition, and wait until as many copies have its result as acks=all requires."""
         await self.storage.idleness.wake()
         replicas = self.copies(topic, key_slot(keys[0])) - 1
         reply, acked = await self.storage.run_acked(
-            script(operation), keys, args, replicas=replicas, timeout_ms=self.timeout_ms
+            script(operation, folder), keys, args, replicas=replicas, timeout_ms=self.timeout_ms
         )
         if isinstance(reply, list) and reply[:1] == [b"unannounced"]:  # see lua/lib/delayed.lua
             _, channels, reply = reply

@@ -11,3 +11,8 @@ rules/      what needs no I/O
 
 docs/internals/jobs.md draws the life of a job.
 """
+
+from pathlib import Path
+
+LUA = Path(__file__).with_name("lua")
+"""The folder of this feature's scripts, for `script(name, LUA)`."""

@@ -9,3 +9,8 @@ redis/           how other processes find the masters, and wait for the in-sync 
 rules/           what needs no I/O
 lua/             writes the list of in-sync copies on a master
 """
+
+from pathlib import Path
+
+LUA = Path(__file__).with_name("lua")
+"""The folder of this feature's scripts, for `script(name, LUA)`."""

@@ -25,6 +25,7 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.topology import read_redirect
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_address, parse_info
+from redbroker.features.quorum import LUA
 from redbroker.features.quorum.cluster_node import CLUSTER_CONFIG, build_name_config, read_myself, serves_slots
 from redbroker.features.quorum.rules.shard import Follow, Lead
 from redbroker.features.quorum.rules.state import Shard
@@ -72,7 +73,7 @@ class Orders:
         async with self._connect_to_run(order.copy, run_id) as connection:
             self._step += 1
             others = " ".join(sorted(order.required - {order.copy}))
-            name_copies = script("name_copies").source
+            name_copies = script("name_copies", LUA).source
             write_list = ("EVAL", name_copies, 1, key, shard.epoch, self._term, self._step, others)
             (info,) = await self._ask(connection, ("INFO", "replication"))
             if parse_info(info)["role"] == "master" or not order.promote:

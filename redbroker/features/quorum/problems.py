@@ -3,11 +3,12 @@
 from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.admin.reports.problems.storage import capitalize
 from redbroker.admin.reports.problems.storage_state import try_within
+from redbroker.engine.storage import VotedState
 from redbroker.features.quorum.health import STOPPED, WELL, assess_health
 from redbroker.features.quorum.health import Health as Health
 from redbroker.features.quorum.overview import Overview as Overview
 from redbroker.features.quorum.overview import read_overview
-from redbroker.features.quorum.rules.state import QuorumState
+from redbroker.features.quorum.redis.discovery import as_full_state
 from redbroker.settings.config import Settings
 
 VOTERS_S = 6.0
@@ -15,9 +16,9 @@ VOTERS_S = 6.0
 NO_VOTER = Health(STOPPED, "no voter replies, so no other master can be selected")
 
 
-async def load_health(settings: Settings, state: QuorumState) -> tuple[Overview | None, Health]:
+async def load_health(settings: Settings, state: VotedState) -> tuple[Overview | None, Health]:
     """Return what the voters show, or None if none replies, and their health."""
-    shards = await try_within(VOTERS_S, read_overview(settings, state))
+    shards = await try_within(VOTERS_S, read_overview(settings, as_full_state(state)))
     if shards is None or not shards.report.voters:
         return None, NO_VOTER
     return shards, assess_health(shards)

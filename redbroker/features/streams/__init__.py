@@ -11,3 +11,8 @@
 
 `app/runner.py` assigns the tasks to processes. docs/internals/streams.md has a worked example.
 """
+
+from pathlib import Path
+
+LUA = Path(__file__).with_name("lua")
+"""The folder of this feature's scripts, for `script(name, LUA)`."""

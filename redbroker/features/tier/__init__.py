@@ -9,6 +9,11 @@ bucket.py  objects.py  log_object.py               the object store, the names o
 admin/           what operators ask about the bucket
 lua/             the scripts
 
-The engine gets its parts from `engine/wiring.py`. It keeps what all writes and reads must respect: the configs of a
+The engine gets its parts from `app/wiring/engine.py`. It keeps what all writes and reads must respect: the configs of a
 tiered topic, and the offsets that are only in the bucket.
 """
+
+from pathlib import Path
+
+LUA = Path(__file__).with_name("lua")
+"""The folder of this feature's scripts, for `script(name, LUA)`."""

@@ -19,6 +19,7 @@ from redbroker.base.periodic import keep_running
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import MetaKeys, PartitionKeys
 from redbroker.engine.scripts import script
+from redbroker.features.tier import LUA
 from redbroker.features.tier.bucket import MissingObject
 from redbroker.features.tier.log_object import HEAD_BYTES, DamagedObject, check_blocks
 from redbroker.features.tier.objects import LogObject, format_partition_path, format_topics_path
@@ -265,7 +266,7 @@ class Checking:
             unneeded_flags = [0] * len(chunk)
             if is_log_complete:
                 unneeded_flags = await self._storage.run(
-                    script("tier_unneeded"),
+                    script("tier_unneeded", LUA),
                     (keys.log, keys.state, keys.epochs, *keys.tier),
                     (topic.hex, int(self._deletes_unneeded), *chunk),
                 )
@@ -287,7 +288,7 @@ class Checking:
         for problem in sorted(problems, key=Problem.order):
             if problem.name and not is_scheduled:  # a problem without a name is a gap, not an object
                 is_scheduled = await self._storage.run(
-                    script("tier_copy_again"), (keys.state, *keys.tier), (topic.hex, problem.name)
+                    script("tier_copy_again", LUA), (keys.state, *keys.tier), (topic.hex, problem.name)
                 )
             if is_scheduled:
                 problem = problem._replace(reason=f"{problem.reason} (will be copied again)".strip())

@@ -23,6 +23,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.periodic import repeat
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.scripts import script
+from redbroker.features.tier import LUA
 from redbroker.features.tier.objects import format_partition_path, format_topic_path
 
 if TYPE_CHECKING:
@@ -134,7 +135,7 @@ class Cleaning:
         for partition in partitions:
             keys = (partition.keys.state, *partition.keys.tier)
             names_max = 1
-            calls.append(self._storage.run(script("tier_due"), keys, (partition.topic.hex, names_max)))
+            calls.append(self._storage.run(script("tier_due", LUA), keys, (partition.topic.hex, names_max)))
         replies = await asyncio.gather(*calls, return_exceptions=True)
         due_partitions = []
         for partition, reply in zip(partitions, replies, strict=True):
@@ -150,7 +151,7 @@ class Cleaning:
         topic = partition.topic
         # Wait for the replicas: if they still used one of these objects, a failover could bring it back into the log.
         now_ms, names = await self._durability.write(
-            self._storage, "tier_due", (keys.state, *keys.tier), (topic.hex, DELETED_AT_ONCE), required=True
+            self._storage, "tier_due", (keys.state, *keys.tier), (topic.hex, DELETED_AT_ONCE), folder=LUA, required=True
         )
         if names:
             self._check_clock(now_ms)
@@ -166,10 +167,12 @@ class Cleaning:
         args = (TOPICS_AT_ONCE,)
         while True:
             # First look without waiting for replicas. Only if something is due, repeat the call and wait for them.
-            _, due_entries = await self._storage.run(script("tier_due_topics"), keys, args)
+            _, due_entries = await self._storage.run(script("tier_due_topics", LUA), keys, args)
             if not due_entries or not await self._may_write():
                 return
-            now_ms, entries = await self._durability.write(self._storage, "tier_due_topics", keys, args, required=True)
+            now_ms, entries = await self._durability.write(
+                self._storage, "tier_due_topics", keys, args, folder=LUA, required=True
+            )
             self._check_clock(now_ms)
             random.shuffle(entries)  # errors of some topics must not stop the others for ever
             for entry in entries:

@@ -29,6 +29,7 @@ from redbroker.base.periodic import keep_running
 from redbroker.engine.log.partitions import AbortedRange, parse_entry
 from redbroker.engine.log.reading import parse_aborted
 from redbroker.engine.scripts import script
+from redbroker.features.tier import LUA
 from redbroker.features.tier.log_object import HEAD_BYTES, ObjectWriter
 from redbroker.features.tier.objects import LogObject, create_token, format_partition_path
 from redbroker.features.tier.status import compute_upload_ms
@@ -176,7 +177,7 @@ class Copying:
         if self._pressure.filling.is_set():
             bytes_min //= FILLING_DIVISOR
         taken, *reply = await self._storage.run(
-            script("tier_begin"),
+            script("tier_begin", LUA),
             (keys.state, keys.janitor, keys.waste, keys.objects, keys.log),
             (
                 topic.hex,
@@ -237,7 +238,7 @@ class Copying:
         name = str(log_object)
         path = format_partition_path(self._cluster_id, topic.id, partition.name.partition) + name
         # Store the name before the upload, so that the object is deleted later if this process dies.
-        has_lease = await self._storage.run(script("tier_write"), (keys.state, keys.janitor), (*lease_args, name))
+        has_lease = await self._storage.run(script("tier_write", LUA), (keys.state, keys.janitor), (*lease_args, name))
         if not has_lease:
             return False
         await self._bucket.put(path, data)
@@ -247,7 +248,7 @@ class Copying:
         self._buffers.append(buffer)
         has_more_records = last_offset + 1 < copy_range.end_offset
         recorded = await self._storage.run(
-            script("tier_record"),
+            script("tier_record", LUA),
             (keys.state, keys.janitor, keys.objects),
             (*lease_args, name, first_offset, last_offset, log_object.written, int(has_more_records)),
         )

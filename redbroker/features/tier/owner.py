@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
+from redbroker.features.tier import LUA
 from redbroker.features.tier.bucket import MissingObject
 from redbroker.features.tier.objects import OWNERS, format_meta_path
 
@@ -135,7 +136,7 @@ class Owner:
         """
         new_token = create_owner_token() if self._should_replace_token() else ""
         ownership, token_to_write, cluster_id = await self._storage.run(
-            script("tier_own"),
+            script("tier_own", LUA),
             (self._keys.tier, self._keys.cluster),
             (await self._read_token(), new_token, self._wait_ms),
         )

@@ -31,6 +31,7 @@ from redbroker.engine.metadata.workers import CLUSTER_ID
 from redbroker.engine.rules.done_journal import POINTER_PREFIX, drop_pointer
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError, parse_hash
+from redbroker.features.tier import LUA
 from redbroker.features.tier.chain import Chain
 from redbroker.features.tier.objects import LogObject, format_meta_path, format_topics_path
 from redbroker.features.tier.owner import OWNED, Owner, list_clusters
@@ -297,7 +298,9 @@ class Recovery:
         if only_read and await self._owner.is_own_token():
             raise _build_refusal("This Redis owns the bucket; fix: use --only-read with another, empty Redis.")
         expected_url = ""  # the script stores our URL only if Redis has none, and returns the one that Redis has then
-        url = (await self._storage.run(script("tier_open"), (keys.tier,), (self._bucket.url, expected_url))).decode()
+        url = (
+            await self._storage.run(script("tier_open", LUA), (keys.tier,), (self._bucket.url, expected_url))
+        ).decode()
         if url.rstrip("/") != self._bucket.url:
             raise _build_refusal(
                 f"The workers use {url}, not {self._bucket.url}; fix: set tier_url to the bucket to restore."
@@ -494,7 +497,7 @@ class Recovery:
             return
         keys = (self._keys.topics, self._keys.versions, self._keys.changes)
         conflicting_name = await self._durability.write(
-            self._storage, "tier_restore_topics", keys, args, repeatable=False
+            self._storage, "tier_restore_topics", keys, args, folder=LUA, repeatable=False
         )
         if conflicting_name:
             raise _build_refusal(
@@ -516,7 +519,7 @@ class Recovery:
             if dry_run:
                 report.offsets += len(offsets)
                 return
-            stored_count = await self._storage.run(script("tier_restore_offsets"), (key,), args)
+            stored_count = await self._storage.run(script("tier_restore_offsets", LUA), (key,), args)
             report.offsets += stored_count
             # Add the group to the list of groups. "unlisted" leaves it unchanged if it is listed already.
             list_keys = (self._keys.groups, self._keys.changed_groups)

@@ -26,6 +26,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.partitions import AbortedRange, TierRecords
 from redbroker.engine.log.recent import Slice
 from redbroker.engine.scripts import script
+from redbroker.features.tier import LUA
 from redbroker.features.tier.keys import answers_channel
 from redbroker.features.tier.loads import Loads
 from redbroker.features.tier.log_object import ABORTED
@@ -300,7 +301,7 @@ class Relay:
             if isinstance(records, KafkaError):
                 position = 0  # an error is sent from its beginning, whichever piece was requested
             piece = b"%s %d %s" % (token.encode(), len(response), response[position : position + PIECE_BYTES])
-            await self._storage.run(script("tier_answer"), (channel.encode(),), (piece,))
+            await self._storage.run(script("tier_answer", LUA), (channel.encode(),), (piece,))
         except KafkaError as error:  # the other process asks again
             log.debug("%s: records from the bucket were not returned: %s", partition.name, error)
         except Exception:

@@ -17,6 +17,7 @@ from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.partitions import run_with_share_keys
 from redbroker.engine.scripts import script
+from redbroker.features.tier import LUA
 from redbroker.features.tier.chain import Chain, build_chain
 from redbroker.features.tier.objects import LogObject, format_partition_path
 from redbroker.features.tier.owner import EMPTY
@@ -174,7 +175,7 @@ async def store_restored_log(
                 share_progress,
                 *map(str, chunk),
             )
-            result = await run_with_share_keys(storage, "tier_restore", script_keys, args)
+            result = await run_with_share_keys(storage, script("tier_restore", LUA), script_keys, args)
             added_count += len(chunk)
             if result != b"done":
                 break
@@ -190,12 +191,12 @@ async def add_names(storage: Storage, keys: PartitionKeys, topic_id: UUID, objec
     log.
     """
     script_keys = (keys.log, keys.state, keys.objects)
-    missing_before = int(await storage.run(script("tier_add_names"), script_keys, (topic_id.hex,)))
+    missing_before = int(await storage.run(script("tier_add_names", LUA), script_keys, (topic_id.hex,)))
     chain = build_chain(log_object for log_object in objects if log_object.last_offset < missing_before)
     newest_first = chain.objects[::-1]
     for chunk in split_into_chunks(newest_first, NAMES_AT_ONCE):
         args = (topic_id.hex, *map(str, chunk))
-        missing_before = int(await storage.run(script("tier_add_names"), script_keys, args))
+        missing_before = int(await storage.run(script("tier_add_names", LUA), script_keys, args))
     return missing_before
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from redbroker.engine.janitor.retention import FOREVER, SCAN_BATCHES
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES
 from redbroker.engine.scripts import script
+from redbroker.features.tier import LUA
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
@@ -50,7 +51,7 @@ class TieredRetention:
             *self._partitions.get_watermark_arguments(partition),
             start_max,
         )
-        reply: list[int] = await self._storage.run(script("tier_retain"), script_keys, args)
+        reply: list[int] = await self._storage.run(script("tier_retain", LUA), script_keys, args)
         _, _, removed_bytes, *_ = reply
         self._pressure.note_freed(keys.log, removed_bytes)
         return reply
@@ -59,6 +60,6 @@ class TieredRetention:
         """Give up all records of a partition in the bucket. `copied_end_offset` is the first offset after them."""
         keys = (partition.keys.state, *partition.keys.tier)
         topic_id = partition.topic.hex
-        while await self._storage.run(script("tier_leave"), keys, (topic_id, copied_end_offset)):
+        while await self._storage.run(script("tier_leave", LUA), keys, (topic_id, copied_end_offset)):
             copied_end_offset = 0  # more objects remain, and the first call has removed this offset from the state
         log.info("%s is not tiered any more. Its records in the bucket will be deleted in an hour.", partition.name)

@@ -9,6 +9,7 @@ from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.scripts import script
+from redbroker.features.tier import LUA
 from redbroker.features.tier.objects import LogObject
 
 if TYPE_CHECKING:
@@ -113,4 +114,4 @@ async def _run_status_script(
 ) -> Any:
     """Run a script that reads the tiering state of a partition, and return its reply."""
     keys = PartitionKeys(settings.key_prefix, TopicPartition(topic.name, partition_index))
-    return await storage.run(script(script_name), (keys.log, keys.state, keys.epochs, keys.objects), (topic.hex,))
+    return await storage.run(script(script_name, LUA), (keys.log, keys.state, keys.epochs, keys.objects), (topic.hex,))

@@ -7,13 +7,14 @@ setting is empty. A worker with another URL does not start: records would be in 
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.keys import MetaKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
+from redbroker.features.tier import LUA
 from redbroker.features.tier.bucket import Bucket
 from redbroker.features.tier.failures import share_failures
 from redbroker.features.tier.owner import CHECK_S, Owner, list_clusters
@@ -22,21 +23,12 @@ from redbroker.features.tier.stats import TierStats
 from redbroker.wire.records import crc32c
 
 if TYPE_CHECKING:
-    from redbroker.engine.health.pressure import Pressure
-    from redbroker.engine.keys import MetaKeys
-    from redbroker.engine.log.partition import OwnPartitions, Partition
-    from redbroker.engine.log.partitions import Partitions
-    from redbroker.engine.metadata.durability import Durability
-    from redbroker.engine.metadata.topics import Topics
-    from redbroker.engine.metadata.workers import Workers
-    from redbroker.engine.notifications import Notifications
-    from redbroker.engine.storage import Storage
+    from redbroker.engine import Engine
     from redbroker.features.tier.checking import Checking
     from redbroker.features.tier.cleaning import Cleaning
     from redbroker.features.tier.copying import Copying
     from redbroker.features.tier.reading import TierReader
     from redbroker.features.tier.snapshots import Snapshots
-    from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
 
@@ -44,33 +36,20 @@ log = logging.getLogger(__name__)
 class WorkerTier:
     """Copies records to the bucket, and reads them, for this worker and for apps. Await `open`, and then run `run`."""
 
-    def __init__(
-        self,
-        storage: Storage,
-        keys: MetaKeys,
-        settings: Settings,
-        cluster_id: str,
-        partitions: Partitions,
-        topics: Topics,
-        workers: Workers,
-        durability: Durability,
-        pressure: Pressure,
-        notifications: Notifications,
-        own_partitions: OwnPartitions,
-        trim: Callable[[Iterable[Partition]], Awaitable[None]],
-    ) -> None:
-        self._storage = storage
-        self._keys = keys
-        self._settings = settings
-        self._cluster_id = cluster_id
-        self._partitions = partitions
-        self._topics = topics
-        self._workers = workers
-        self._pressure = pressure
-        self._durability = durability
-        self._notifications = notifications
-        self._own_partitions = own_partitions
-        self._trim = trim
+    def __init__(self, engine: Engine) -> None:
+        self._storage = engine.storage
+        self._keys = MetaKeys(engine.settings.key_prefix)
+        self._settings = engine.settings
+        self._cluster_id = engine.cluster_id
+        self._partitions = engine.log.partitions
+        self._topics = engine.topics
+        self._workers = engine.workers
+        self._pressure = engine.pressure
+        self._durability = engine.durability
+        self._notifications = engine.notifications
+        self._own_partitions = engine.janitor.list_led_partitions
+        self._trim = engine.janitor.retention.run
+        engine.lifetime.at_end(self.close)
         self.stats = TierStats()
         self.bucket: Bucket | None = None
         """None until `open` has found one; then the other parts exist, too."""
@@ -130,7 +109,7 @@ class WorkerTier:
             log.error("Records in the bucket cannot be read or copied until this is fixed: %s", error.message)
         if not stored_url:  # store the URL only after the check, so that a wrong one can still be corrected
             replaced_url = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url") or b""
-            await self._storage.run(script("tier_open"), (self._keys.tier,), (bucket.url, replaced_url))
+            await self._storage.run(script("tier_open", LUA), (self._keys.tier,), (bucket.url, replaced_url))
         await self._start_parts(bucket)
 
     async def _start_parts(self, bucket: Bucket) -> None:

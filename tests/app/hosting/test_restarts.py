@@ -16,6 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
 from redbroker.features.jobs.app.reporter import Reporter
+from redbroker.features.jobs.storage.finished import FinishedJobs
 from tests.support.apps import instance_of
 from tests.support.reading import append, committed, orders
 from tests.support.waiting import until
@@ -120,7 +121,7 @@ async def test_a_queue_keeps_its_jobs_for_a_handler_that_fails_on_its_first_reco
         topic = connection.engine.topics.all()["jobs"]
         for _ in range(12):  # also between the restarts, when the group has no member
             await asyncio.sleep(0.5)
-            await connection.engine.janitor.finished_jobs.delete(topic, 0, "jobs", 1_000, int(time.time() * 1000))
+            await connection.engine.part(FinishedJobs).delete(topic, 0, "jobs", 1_000, int(time.time() * 1000))
         is_down = False
         await jobs.send("late")
         await until(lambda: "late" in audited)

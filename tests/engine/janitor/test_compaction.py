@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.engine.janitor.compaction import Compaction, digest_key
 from redbroker.engine.janitor.stats import JanitorStats
@@ -83,7 +84,7 @@ class CompactedLog:
 @contextlib.asynccontextmanager
 async def compacted_log(url: str, configs: dict[str, str] | None = None, **options: Any) -> AsyncIterator[CompactedLog]:
     config = Settings(storage_url=url, compaction_cpu_share=1, **options)
-    storage = await RedisStorage.open(config)
+    storage = await RedisStorage.open(config, EXTENSIONS)
     compacted = CompactedLog(storage, config, **(configs or {}))
     try:
         yield compacted

@@ -56,7 +56,9 @@ class SimulatedMaster(MemoryStorage):
         """Let a worker delete the expired batches of partition 0."""
         settings = Settings()
         no_topics: Any = None  # only tiered partitions need them
-        retention = Retention(self, log.partitions, no_topics, settings, Pressure(self, settings), JanitorStats())
+        retention = Retention(
+            self, log.partitions, no_topics, settings, Pressure(self, settings), JanitorStats(), pytest.fail
+        )
         await retention.run([log.partitions.get(topic, 0)])
 
     def save(self) -> dict[bytes, bytes]:

@@ -12,11 +12,11 @@ from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Log, Re
 from redbroker.engine.log.partition import LogState, Partition
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.engine.scripts import all_scripts
 from redbroker.engine.slots import key_slot
 from tests.engine.log.logs import a_batch, a_topic, calls, get, log_at, log_on, put
 from tests.support.clusters import Cluster
 from tests.support.errors import code_of
+from tests.support.lua_files import all_scripts
 from tests.support.repetitions import in_long
 from tests.support.rewriting_proxy import error as failing
 from tests.support.rewriting_proxy import proxy_to

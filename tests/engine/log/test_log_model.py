@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Bounds, Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
@@ -52,7 +53,7 @@ class LogModel(RuleBasedStateMachine):
 
     async def _open(self) -> None:
         config = Settings(storage_url=self.url, key_prefix=f"m{uuid.uuid4().hex[:8]}")
-        self.storage = await RedisStorage.open(config)
+        self.storage = await RedisStorage.open(config, EXTENSIONS)
         self.notifications = RedisNotifications(self.storage, config)
         self.log = Log(self.storage, self.notifications, config)
         self.prefix = config.key_prefix

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -305,7 +306,7 @@ class Reader:
 @asynccontextmanager
 async def a_scenario(url: str, dice: random.Random) -> AsyncIterator[Scenario]:
     settings = Settings(storage_url=url)
-    storage = await RedisStorage.open(settings)
+    storage = await RedisStorage.open(settings, EXTENSIONS)
     notifications = [RedisNotifications(storage, settings) for _ in range(WORKERS)]
     slow = [SlowStorage(storage, dice) for _ in range(WORKERS)]
     scenario = Scenario(storage, notifications, slow, dice)

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.engine.janitor import aborted
 from redbroker.engine.janitor.compaction import Compaction
 from redbroker.engine.janitor.stats import JanitorStats
@@ -41,7 +42,7 @@ def test_consumers_receive_exactly_the_committed_records(
     monkeypatch.setattr(aborted, "LOADED_MAX", 2)
     config = Settings(storage_url=valkey.url, compaction_cpu_share=1)
     with asyncio.Runner() as runner:
-        storage = runner.run(RedisStorage.open(config))
+        storage = runner.run(RedisStorage.open(config, EXTENSIONS))
 
         async def agrees(steps: list[tuple[str, int, int]]) -> None:
             notifications = RedisNotifications(storage, config)

@@ -15,6 +15,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.topic import pack_topic, unpack_topic
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
+from redbroker.features import tier
 from redbroker.settings.kafka_configs.values import resolve_topic_defaults
 from tests.engine.metadata.test_topics import KEYS, TIERED, Opened, worker
 from tests.support.errors import error_of
@@ -51,7 +52,7 @@ async def restore(storage, dumps):
 async def recover(storage, names):
     """Store topics as `redbroker tier recover` does."""
     words = chain.from_iterable((name, "", pack_topic(uuid.uuid4(), 1, {}, 1)) for name in names)
-    await storage.run(script("tier_restore_topics"), (KEYS.topics, KEYS.versions, KEYS.changes), tuple(words))
+    await storage.run(script("tier_restore_topics", tier.LUA), (KEYS.topics, KEYS.versions, KEYS.changes), tuple(words))
 
 
 async def assert_equals_redis(topics, storage):

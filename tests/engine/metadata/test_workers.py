@@ -9,6 +9,7 @@ import anyio
 import orjson
 import pytest
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata import workers as module
@@ -375,7 +376,7 @@ async def test_a_client_sees_the_live_workers(storage, valkey):
 
 
 async def test_the_last_known_workers_stay_while_redis_is_unreachable(valkey):
-    storage = await RedisStorage.open(Settings(storage_url=valkey.unix_url, storage_retry_ms=0))
+    storage = await RedisStorage.open(Settings(storage_url=valkey.unix_url, storage_retry_ms=0), EXTENSIONS)
     one = workers(storage)
     await one.register("h", 1)
     await storage.close()
@@ -420,8 +421,8 @@ async def test_a_worker_without_redis_sends_its_clients_to_the_others(monkeypatc
     monkeypatch.setattr(module, "GONE_S", 0.0)
     with Server() as server:
         mine = Settings(storage_url=server.unix_url, worker_timeout_ms=400, worker_heartbeat_ms=50)
-        storage = await RedisStorage.open(mine)
-        elsewhere = await RedisStorage.open(mine)
+        storage = await RedisStorage.open(mine, EXTENSIONS)
+        elsewhere = await RedisStorage.open(mine, EXTENSIONS)
         one = Workers(storage, KEYS, mine)
         two = Workers(elsewhere, KEYS, mine)
         await one.register("h", 1)

@@ -12,6 +12,7 @@ import redis.credentials
 from redis.credentials import CredentialProvider, UsernamePasswordCredentialProvider
 
 from redbroker import Admin, Consumer, Producer, RedBroker
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode
 from redbroker.blocking import Producer as BlockingProducer
 from redbroker.engine.redis import credentials, login_renewal
@@ -211,7 +212,7 @@ async def test_a_provider_may_be_asynchronous_or_named() -> None:
     with pytest.raises(SettingsError, match="expected MODULE:FUNCTION"):
         Settings(credential_provider=5)
     with pytest.raises(StorageError, match="there is a password, too"):
-        await RedisStorage.open(Settings(storage_url="redis://:x@h", credential_provider="a:b"))
+        await RedisStorage.open(Settings(storage_url="redis://:x@h", credential_provider="a:b"), EXTENSIONS)
 
 
 def named() -> Provider:
@@ -222,7 +223,7 @@ async def test_a_rejected_login_is_reported() -> None:
     with Server(password="other") as server:
         settings = Settings(storage_url=f"redis://{server.address}", credential_provider=Provider("default", "hidden"))
         with pytest.raises(StorageError, match="rejected the login of the credential_provider") as rejected:
-            await RedisStorage.open(settings)
+            await RedisStorage.open(settings, EXTENSIONS)
         assert "hidden" not in rejected.value.message
         address = Address("127.0.0.1", server.port)
         access = parse_target(settings).access

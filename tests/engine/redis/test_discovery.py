@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.engine.redis import discovery
-from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.storage import Address, StorageError, parse_info
 from redbroker.features.quorum.port_access import PortAccess
 from redbroker.features.quorum.redis import discovery as voter_discovery
+from redbroker.features.quorum.redis.discovery import discover_by_voters
 from redbroker.features.quorum.rules.state import QuorumState, Shard
 from redbroker.features.quorum.rules.voter import compute_state_digest
 from redbroker.features.quorum.voter_port import VoterPort
@@ -49,9 +50,9 @@ async def test_sentinel_reports_the_master_and_its_successor() -> None:
                 await acked.goes_on()
             await acked.check()
         with pytest.raises(StorageError, match=r"storage_url.*No such master"):
-            await RedisStorage.open(Settings(storage_url=servers.url.replace("mymaster", "unknown")))
+            await RedisStorage.open(Settings(storage_url=servers.url.replace("mymaster", "unknown")), EXTENSIONS)
         with pytest.raises(StorageError, match=r"is a Sentinel. fix: write storage_url as redis\+sentinel://127"):
-            await RedisStorage.open(Settings(storage_url=servers.sentinel.url))
+            await RedisStorage.open(Settings(storage_url=servers.sentinel.url), EXTENSIONS)
 
 
 async def test_unreachable_seeds_are_ignored(cluster: Cluster) -> None:
@@ -78,7 +79,7 @@ async def test_an_old_master_that_returns_after_a_failover_is_not_used(caplog: p
             assert old.address in warnings[0] and new.address in warnings[0]
         for _ in range(3):  # the servers are asked in random order
             with pytest.raises(StorageError, match=r"2 masters that are not a cluster.*REPLICAOF HOST PORT"):
-                await RedisStorage.open(Settings(storage_url=url))
+                await RedisStorage.open(Settings(storage_url=url), EXTENSIONS)
         old.command("REPLICAOF", "127.0.0.1", new.port)
         async with opened(url) as storage:
             assert storage.topology.masters[0].address.port == new.port
@@ -147,26 +148,26 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("patient")
 async def test_while_all_is_well_one_follower_is_asked_and_sends_no_state() -> None:
     async with three_voters() as (target, (leader, second, third)):
-        first = await discover(target)
+        first = await discover_by_voters(target)
         for _ in range(40):
-            assert await discover(target, KNOWN) is first
+            assert await discover_by_voters(target, KNOWN) is first
         assert (leader.asked, second.asked + third.asked) == (1, 42)
         assert min(second.asked, third.asked) > 1
         assert [each.states_sent for each in (leader, second, third)] == [1, 1, 1]
         second.version = 2
         third.version = 2
-        assert (await discover(target, KNOWN)).masters[0].address.port == 2
+        assert (await discover_by_voters(target, KNOWN)).masters[0].address.port == 2
 
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize(("name", "value"), [("current", False), ("hangs", True)])
 async def test_all_voters_are_asked_if_a_follower_may_be_behind(name: str, value: bool) -> None:
     async with three_voters() as (target, (leader, *followers)):
-        await discover(target)
+        await discover_by_voters(target)
         leader.version = 2
         for follower in followers:
             setattr(follower, name, value)
-        assert (await discover(target, KNOWN)).masters[0].address.port == 2
+        assert (await discover_by_voters(target, KNOWN)).masters[0].address.port == 2
 
 
 @pytest.mark.usefixtures("patient")
@@ -176,4 +177,4 @@ async def test_a_process_does_not_alternate_between_the_voters_of_two_clusters()
         second.version = 2
         third.cluster_id = "other"
         for _ in range(20):
-            assert (await discover(target, KNOWN)).masters[0].address.port == 2
+            assert (await discover_by_voters(target, KNOWN)).masters[0].address.port == 2

@@ -15,6 +15,7 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import Address
+from redbroker.features import jobs
 from redbroker.settings.config import Settings
 from tests.support.clusters import Cluster
 from tests.support.servers import Server
@@ -163,10 +164,10 @@ async def test_notifications_of_another_database_are_ignored(valkey: Server, own
         await settled(notifications, ONE)
         wait = waiting(notifications, {ONE: 5}, 1)
         for _ in range(2):
-            await others.run(script("store_result"), (ONE,), FAILED_RESULT)
+            await others.run(script("store_result", jobs.LUA), (ONE,), FAILED_RESULT)
         await asyncio.sleep(0.05)
         assert not wait.done() and notifications.get_counter(ONE) == 0
-        await storage.run(script("store_result"), (ONE,), FAILED_RESULT)
+        await storage.run(script("store_result", jobs.LUA), (ONE,), FAILED_RESULT)
         assert await wait is True
 
 

@@ -14,12 +14,12 @@ from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis import permissions
 from redbroker.engine.redis.permissions import COMMAND_IN_SCRIPT, SCRIPT_COMMANDS, format_acl_rules
-from redbroker.engine.scripts import list_lua_files
 from redbroker.engine.storage import StorageError
 from redbroker.features.quorum.redis.permissions import format_voter_rules
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
 from tests.support.command import command
+from tests.support.lua_files import list_lua_files
 from tests.support.servers import Server
 
 pytestmark = pytest.mark.slow

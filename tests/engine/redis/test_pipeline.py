@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
@@ -142,7 +143,7 @@ class SpreadTopic:
 @contextlib.asynccontextmanager
 async def open_topic(url: str, master_of: Any) -> AsyncIterator[SpreadTopic]:
     settings = Settings(storage_url=url, storage_timeout_ms=int(TIMEOUT_S * 1_000))
-    storage = await RedisStorage.open(settings)
+    storage = await RedisStorage.open(settings, EXTENSIONS)
     notifications = RedisNotifications(storage, settings)
     log = Log(storage, notifications, settings)
     topic = Topic("spread", uuid.uuid4(), PARTITIONS, {}, 1_700_000_000_000)

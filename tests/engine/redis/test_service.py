@@ -12,16 +12,18 @@ from redbroker.admin.doctor.findings import examine
 from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Log
-from redbroker.engine.redis.service import service as calls
-from redbroker.engine.redis.service.library import library
+from redbroker.engine.redis import storage as redis_storage
+from redbroker.engine.redis.service.library import build_library
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
+from redbroker.features import tier
 from redbroker.settings.config import Settings
 from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import read_header
 from tests.engine.log.logs import a_batch, a_topic, get, log_at, put
 from tests.support.clusters import Cluster
 from tests.support.engines import engine_on
+from tests.support.lua_files import FOLDERS
 from tests.support.service import Service, a_service
 from tests.support.storages import opened
 from tests.support.waiting import until
@@ -132,7 +134,7 @@ async def test_the_owner_of_a_bucket_pauses_for_a_new_master_but_not_for_a_new_t
     async def check(bucket_token: str, new_token: str = "") -> int:
         async with opened(service.url) as storage:
             keys = (b"{meta}:tier", b"{meta}:cluster")
-            ownership, *_ = await storage.run(script("tier_own"), keys, (bucket_token, new_token, 60_000))
+            ownership, *_ = await storage.run(script("tier_own", tier.LUA), keys, (bucket_token, new_token, 60_000))
             return ownership
 
     owned = 1
@@ -173,7 +175,7 @@ async def test_a_waiting_consumer_notices_a_shorter_log(service: Service) -> Non
 
 
 async def test_two_versions_do_not_raise_the_epoch_in_turn(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
-    own = library()
+    own = build_library(FOLDERS)
     version = own.name[-9:-1]
     other = hashlib.sha1(b"later").hexdigest()[:8].encode()
     later = own._replace(name=own.name.replace(version, other), source=own.source.replace(version, other))
@@ -181,10 +183,7 @@ async def test_two_versions_do_not_raise_the_epoch_in_turn(service: Service, mon
     async def epochs() -> list[int]:
         found = []
         for each in (own, later, own, later, own):
-            monkeypatch.setattr(calls, "library", lambda each=each: each)
-            monkeypatch.setattr(
-                calls, "_get_function", getattr(calls._get_function, "__wrapped__", calls._get_function)
-            )
+            monkeypatch.setattr(redis_storage, "build_library", lambda _, each=each: each)
             async with log_at(service) as log:
                 found.append((await write(log, 1)).leader_epoch)
         return found
@@ -268,4 +267,4 @@ async def test_with_the_cluster_api_each_master_has_its_token(
         assert all(isinstance(each, Appended) for each in results)
         states = [engine.log.partitions.get(topic, number).keys.state for number in range(12)]
         tokens = {await engine.storage.call(key, "HGET", key, "rid") for key in states}
-        assert len(tokens) == 3 and {each[:8] for each in tokens} == {library().name[-9:-1]}
+        assert len(tokens) == 3 and {each[:8] for each in tokens} == {build_library(FOLDERS).name[-9:-1]}

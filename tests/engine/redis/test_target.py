@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.target import Access, parse_target
@@ -100,7 +101,7 @@ async def test_a_password_file_that_cannot_be_read_is_reported(valkey: Server, t
     empty.touch()
     for file, reason in ((tmp_path / "hidden", "No such file"), (tmp_path, "Is a directory"), (empty, "is empty")):
         with pytest.raises(StorageError, match=rf"storage_password_file .*{reason}") as failed:
-            await RedisStorage.open(Settings(storage_url=valkey.url, storage_password_file=file))
+            await RedisStorage.open(Settings(storage_url=valkey.url, storage_password_file=file), EXTENSIONS)
         assert failed.value.code is ErrorCode.INVALID_CONFIG
         assert "hidden" not in failed.value.message, "some people set the password instead of a path"
 
@@ -108,7 +109,7 @@ async def test_a_password_file_that_cannot_be_read_is_reported(valkey: Server, t
 async def test_an_unreachable_server_is_reported() -> None:
     port = free_port()
     with pytest.raises(StorageError, match=rf"storage_url \(127.0.0.1:{port}: .*refused") as failed:
-        await RedisStorage.open(Settings(storage_url=f"redis://127.0.0.1:{port}"))
+        await RedisStorage.open(Settings(storage_url=f"redis://127.0.0.1:{port}"), EXTENSIONS)
     assert failed.value.code is ErrorCode.BROKER_NOT_AVAILABLE
 
 
@@ -122,7 +123,7 @@ async def test_a_port_of_another_protocol_is_reported() -> None:
     async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         with pytest.raises(StorageError, match=r"storage_url .*not a Redis reply"):
-            await RedisStorage.open(Settings(storage_url=f"redis://127.0.0.1:{port}"))
+            await RedisStorage.open(Settings(storage_url=f"redis://127.0.0.1:{port}"), EXTENSIONS)
 
 
 async def test_passwords_and_acl_users_are_accepted_and_wrong_ones_reported() -> None:
@@ -137,10 +138,10 @@ async def test_passwords_and_acl_users_are_accepted_and_wrong_ones_reported() ->
                 await storage.call(b"rb:x", "SET", "rb:x", 1)
         for wrong in (f"redis://:wrong@{server.address}", f"redis://{server.address}", f"redis://x:y@{server.address}"):
             with pytest.raises(StorageError, match="storage_url") as failed:
-                await RedisStorage.open(Settings(storage_url=wrong))
+                await RedisStorage.open(Settings(storage_url=wrong), EXTENSIONS)
             assert failed.value.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED
         with pytest.raises(StorageError, match="database in storage_url"):
-            await RedisStorage.open(Settings(storage_url=server.url + "/99"))
+            await RedisStorage.open(Settings(storage_url=server.url + "/99"), EXTENSIONS)
 
 
 async def test_a_database_number_is_selected(valkey: Server) -> None:
@@ -165,19 +166,21 @@ async def test_tls_works_and_certificates_are_checked() -> None:
         async with opened(server.tls_url, storage_tls_verify=False) as storage:
             assert await storage.call(b"k", "GET", "k") is None
         with pytest.raises(StorageError, match=r"storage_url .*certificate.*; fix: set storage_tls_ca_file.*reqs=none"):
-            await RedisStorage.open(Settings(storage_url=server.tls_url))
+            await RedisStorage.open(Settings(storage_url=server.tls_url), EXTENSIONS)
         with pytest.raises(StorageError, match="storage_url must begin with rediss"):
-            await RedisStorage.open(Settings(storage_url=server.tls_url.replace("rediss", "redis")))
+            await RedisStorage.open(Settings(storage_url=server.tls_url.replace("rediss", "redis")), EXTENSIONS)
         server.command("CONFIG", "SET", "tls-auth-clients", "yes")
         with pytest.raises(StorageError, match=r"storage_url .*; fix: set storage_tls_cert_file and storage_tls_key"):
-            await RedisStorage.open(Settings(storage_url=server.tls_url, storage_tls_ca_file=server.certificate))
+            await RedisStorage.open(
+                Settings(storage_url=server.tls_url, storage_tls_ca_file=server.certificate), EXTENSIONS
+            )
     with pytest.raises(StorageError, match="storage_tls_ca_file"):
-        await RedisStorage.open(Settings(storage_url="rediss://h", storage_tls_ca_file="/nonexistent"))
+        await RedisStorage.open(Settings(storage_url="rediss://h", storage_tls_ca_file="/nonexistent"), EXTENSIONS)
 
 
 async def test_a_replica_is_not_accepted_as_a_master(valkey: Server) -> None:
     with Server("--replicaof", f"127.0.0.1 {valkey.port}") as replica:
         with pytest.raises(StorageError, match=r"storage_url .*replica"):
-            await RedisStorage.open(Settings(storage_url=replica.url))
+            await RedisStorage.open(Settings(storage_url=replica.url), EXTENSIONS)
         async with opened(f"redis://{replica.address},{valkey.address}") as storage:
             assert await storage.call(b"k", "SET", "k", 1) == b"OK"

@@ -9,6 +9,7 @@ from redbroker.engine import Engine
 from redbroker.engine.metadata.topic import Topic
 from redbroker.features.tier.checking import Checking
 from redbroker.features.tier.objects import LogObject
+from redbroker.features.tier.tier import WorkerTier
 from tests.support.tiered import LOCAL_NOTHING, TIERED, clean, copied_topic, copy, in_bucket, local_range, put, read_all
 
 pytestmark = pytest.mark.slow
@@ -26,7 +27,7 @@ async def problems(
     engine: Engine, *topics: Topic, read: bool = False, fix: bool = False
 ) -> list[tuple[str, int | None, int | None]]:
     """Kind and offsets of each problem."""
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert bucket is not None
     checking = Checking(
         engine.storage,
@@ -51,7 +52,7 @@ async def add(engine: Engine, path: str, **changes: Any) -> str:
     """Put an object beside this one, with another name."""
     folder, _, name = path.rpartition("/")
     found = LogObject.read(name)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert found is not None
     assert bucket is not None
     added = f"{folder}/{found._replace(token='0' * 8, **changes)}"
@@ -79,8 +80,8 @@ async def test_records_are_deleted_up_to_the_middle_of_a_batch(engine: Engine) -
 
 async def test_records_that_the_bucket_has_lost(engine: Engine) -> None:
     topic, paths = await a_topic(engine)
-    assert engine.tier.bucket is not None
-    await engine.tier.bucket.delete([paths[1]])
+    assert engine.part(WorkerTier).bucket is not None
+    await engine.part(WorkerTier).bucket.delete([paths[1]])
     await add(engine, paths[0])
     lost = ("lost", *offsets(paths[1]))
     unknown = ("unknown", *offsets(paths[0]))
@@ -91,8 +92,8 @@ async def test_records_that_the_bucket_has_lost(engine: Engine) -> None:
 
 async def test_a_missing_object_whose_records_are_in_redis_is_copied_again(engine: Engine) -> None:
     topic, paths = await a_topic(engine, TIERED)
-    assert engine.tier.bucket is not None
-    await engine.tier.bucket.delete([paths[1]])
+    assert engine.part(WorkerTier).bucket is not None
+    await engine.part(WorkerTier).bucket.delete([paths[1]])
     assert await problems(engine, topic) == [("missing", *offsets(paths[1]))]
     assert await problems(engine, topic, fix=True) == [("missing", *offsets(paths[1]))]
     await copy(engine, topic)
@@ -107,7 +108,7 @@ async def test_a_missing_object_whose_records_are_in_redis_is_copied_again(engin
 
 async def test_wrong_bytes_are_found_by_reading_all(engine: Engine) -> None:
     topic, paths = await a_topic(engine)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert bucket is not None
     data = bytearray(await bucket.get(paths[2], 0, 1_000_000))
     data[-100] ^= 1
@@ -163,7 +164,7 @@ async def test_an_object_whose_name_redis_has_lost_stays(engine: Engine) -> None
 
 async def test_a_topic_that_redis_does_not_know_is_reported(engine: Engine) -> None:
     topic, paths = await a_topic(engine)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert bucket is not None
     await bucket.put(paths[0].replace(topic.id.hex, uuid4().hex), b"")
     assert await problems(engine, fix=True) == [("unknown topic", None, None)]
@@ -175,9 +176,9 @@ async def test_workers_find_lost_records_and_unneeded_objects_by_themselves(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     topic, paths = await a_topic(engine)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     partition = engine.log.partitions.get(topic, 0)
-    stats = engine.tier.stats
+    stats = engine.part(WorkerTier).stats
     assert bucket is not None
     checking = Checking(engine.storage, engine.settings, engine.topics, bucket, engine.cluster_id, delete=True)
     await add(engine, paths[0])

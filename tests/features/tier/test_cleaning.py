@@ -16,6 +16,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.features.tier import cleaning as cleaning_module
 from redbroker.features.tier.cleaning import CLOCK_SKEW_MS_MAX
 from redbroker.features.tier.objects import LogObject, format_partition_path
+from redbroker.features.tier.tier import WorkerTier
 from tests.support.repetitions import in_long, seeds
 from tests.support.servers import Server
 from tests.support.tiered import (
@@ -74,7 +75,7 @@ async def test_nothing_is_deleted_if_the_clocks_differ(engine: Engine) -> None:
     topic = await copied_topic(engine, 30)
     await engine.log.trim([(topic, 0, 60)])
     before = await in_bucket(engine)
-    own = engine.tier.cleaning
+    own = engine.part(WorkerTier).cleaning
     assert own is not None
     own._now_s = lambda: time.time() + 2 * CLOCK_SKEW_MS_MAX / 1000
     with pytest.raises(KafkaError, match="differ by 120 s; fix: synchronize them"):
@@ -100,7 +101,7 @@ async def test_all_objects_of_a_deleted_topic_are_deleted_and_those_of_the_next_
 async def test_an_upload_that_ends_after_its_topic_was_deleted_leaves_nothing(engine: Engine) -> None:
     topic = await copied_topic(engine, 30)
     late = await in_bucket(engine)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert bucket is not None
     await engine.topics.delete("t")
     await clean(engine)
@@ -109,7 +110,7 @@ async def test_an_upload_that_ends_after_its_topic_was_deleted_leaves_nothing(en
     await clean(engine)
     assert await in_bucket(engine) == []
     await clean(engine)
-    waste = engine.tier.cleaning._keys.waste
+    waste = engine.part(WorkerTier).cleaning._keys.waste
     assert await engine.storage.call(waste, "EXISTS", waste) == 0
 
 
@@ -137,8 +138,8 @@ async def test_thousands_of_objects_are_deleted_in_steps(valkey: Any, tmp_path: 
             await engine.storage.call(keys.waste, "ZADD", keys.waste, 1, name)
         partition = engine.log.partitions.get(topic, 0)
         left = []
-        assert engine.tier.cleaning is not None
-        while await engine.tier.cleaning.clean(partition):
+        assert engine.part(WorkerTier).cleaning is not None
+        while await engine.part(WorkerTier).cleaning.clean(partition):
             left.append(len(await in_bucket(engine)))
         assert left == [1_250, 750, 250]
         assert await in_bucket(engine) == []
@@ -235,7 +236,7 @@ async def test_a_worker_deletes_by_itself_what_is_due(engine: Engine) -> None:
     await engine.topics.delete("deleted")
     await engine.log.trim([(kept, 0, 60)])
     partition = engine.log.partitions.get(kept, 0)
-    cleaning = engine.tier.cleaning
+    cleaning = engine.part(WorkerTier).cleaning
     assert cleaning is not None
     for key in (MetaKeys("rb").waste, partition.keys.waste):
         for entry in await engine.storage.call(key, "ZRANGE", key, 0, -1):
@@ -247,7 +248,7 @@ async def test_a_worker_deletes_by_itself_what_is_due(engine: Engine) -> None:
 
     await until(empty)
     task.cancel()
-    assert engine.tier.stats.failures == {}
+    assert engine.part(WorkerTier).stats.failures == {}
 
 
 @pytest.mark.parametrize("error", [KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "denied"), OSError("denied")], ids=type)
@@ -261,12 +262,12 @@ async def test_a_failed_deletion_is_counted_and_tried_again(
         if len(attempts) == 1:
             raise error
 
-    cleaning = engine.tier.cleaning
+    cleaning = engine.part(WorkerTier).cleaning
     assert cleaning is not None
     monkeypatch.setattr(cleaning_module, "CHECK_S", 0)
     monkeypatch.setattr(cleaning, "clean_topics", fail_once)
     task = asyncio.create_task(cleaning.run(engine.janitor.list_led_partitions, lambda: True))
     await until(lambda: len(attempts) >= 2)
     task.cancel()
-    assert engine.tier.stats.failures == {"delete": 1}
+    assert engine.part(WorkerTier).stats.failures == {"delete": 1}
     assert "Old objects were not deleted from the bucket" in caplog.text

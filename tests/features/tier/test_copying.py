@@ -12,6 +12,7 @@ from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.features.tier import copying
 from redbroker.features.tier.objects import LogObject
+from redbroker.features.tier.tier import WorkerTier
 from tests.support.engines import ignore_memory_measurements
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
 from tests.support.transactions import TransactionalProducer
@@ -72,7 +73,7 @@ async def test_a_copy_that_did_not_end_begins_again_and_its_object_is_deleted_la
 ) -> None:
     topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
     await put(engine, topic, 15)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert bucket is not None
 
     async def lost(path: str, data: Any) -> None:
@@ -94,7 +95,7 @@ async def test_an_object_that_returns_other_bytes_is_not_recorded(
 ) -> None:
     topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
     await put(engine, topic, 15)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert bucket is not None
     write = bucket.put
 
@@ -106,7 +107,7 @@ async def test_an_object_that_returns_other_bytes_is_not_recorded(
     with monkeypatch.context() as patch:
         patch.setattr(bucket, "put", damaged)
         await copy(engine, topic)
-    assert engine.tier.stats.failures["copy"] == 1
+    assert engine.part(WorkerTier).stats.failures["copy"] == 1
     assert await names(engine, topic) == []
     assert await read_all(engine, topic) == list(range(30))
 
@@ -138,12 +139,12 @@ async def test_the_copying_loop_frees_a_redis_that_fills_up(engine: Engine, monk
     monkeypatch.setattr(engine.pressure, "get_excess_bytes", lambda key: 10_000_000)
     ignore_memory_measurements(engine, monkeypatch)
     engine.pressure.filling.set()
-    assert engine.tier.copying is not None
+    assert engine.part(WorkerTier).copying is not None
 
     async def is_freed() -> bool:
         return (await local_range(engine, topic))[1] > 0
 
-    task = asyncio.create_task(engine.tier.copying.run(engine.janitor.list_led_partitions))
+    task = asyncio.create_task(engine.part(WorkerTier).copying.run(engine.janitor.list_led_partitions))
     await until(is_freed)
     task.cancel()
     assert await read_all(engine, topic) == list(range(120))

@@ -7,6 +7,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from tests.support.kafka_port import serving
 from tests.support.servers import Server
@@ -24,7 +25,7 @@ async def test_the_metrics_show_copies_reads_and_failures(valkey: Server, tmp_pa
         await put(engine, topic, 50)
         await copy(engine, topic)
         await read_all(engine, topic)
-        engine.tier.stats.note_failure("delete", KafkaError(ErrorCode.KAFKA_STORAGE_ERROR))
+        engine.part(WorkerTier).stats.note_failure("delete", KafkaError(ErrorCode.KAFKA_STORAGE_ERROR))
         text = (await worker.exporter.render()).decode()
     found = {
         (sample.name, *sample.labels.values()): sample.value

@@ -13,6 +13,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import Storage, StorageError
 from redbroker.features.tier.bucket import Bucket
 from redbroker.features.tier.owner import Owner
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from tests.support.tiered import TIERED, copy, local_range, put, tiered_engine
 
@@ -146,10 +147,10 @@ async def test_nothing_is_copied_to_the_bucket_of_another_cluster(valkey: Any, t
         (tmp_path / "bucket/owners" / engine.cluster_id).write_text("other")
         await copy(engine, topic)
         assert path() == []
-        assert engine.tier.stats.last_failure is not None
-        assert "has records of this cluster" in engine.tier.stats.last_failure.reason
-        assert engine.tier.owner is not None
-        await engine.tier.owner.claim()
+        assert engine.part(WorkerTier).stats.last_failure is not None
+        assert "has records of this cluster" in engine.part(WorkerTier).stats.last_failure.reason
+        assert engine.part(WorkerTier).owner is not None
+        await engine.part(WorkerTier).owner.claim()
         await copy(engine, topic)
         assert len(path()) > 3
         assert await local_range(engine, topic) == (0, 0, 100)

@@ -13,6 +13,7 @@ from redbroker.engine.log.log import Append, Read, ReadResult
 from redbroker.features.tier import relay
 from redbroker.features.tier.log_object import HEAD_START, DamagedObject
 from redbroker.features.tier.reading import load_head
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.servers import Server
@@ -26,10 +27,10 @@ class Slow:
     """Counts the requests to the bucket, and delays each."""
 
     def __init__(self, engine: Engine, delay_s: float = 0.0) -> None:
-        assert engine.tier.bucket is not None
-        self._get = engine.tier.bucket.get
+        assert engine.part(WorkerTier).bucket is not None
+        self._get = engine.part(WorkerTier).bucket.get
         self._delay_s = delay_s
-        engine.tier.bucket.get = self.get  # type: ignore[method-assign]
+        engine.part(WorkerTier).bucket.get = self.get  # type: ignore[method-assign]
         self.requests = 0
         self.now = 0
         self.most = 0
@@ -47,7 +48,7 @@ class Slow:
 
 async def test_small_objects_need_one_request_each_and_are_loaded_ahead(engine: Engine) -> None:
     topic = await copied_topic(engine, 100)
-    objects = engine.tier.stats.copied_objects
+    objects = engine.part(WorkerTier).stats.copied_objects
     slow = Slow(engine, 0.01)
     assert await read_all(engine, topic) == list(range(200))
     assert slow.requests == objects
@@ -151,7 +152,7 @@ async def test_an_app_gets_an_error_if_redis_delivers_no_messages(
 
 async def test_a_long_head_needs_a_second_read_and_must_be_complete(engine: Engine) -> None:
     await copied_topic(engine, 30)
-    bucket = engine.tier.bucket
+    bucket = engine.part(WorkerTier).bucket
     assert bucket is not None
     path = f"{engine.cluster_id}/log/{(await in_bucket(engine))[0]}"
     head, _ = await load_head(bucket.get, path, 1_000)

@@ -28,6 +28,7 @@ from redbroker.features.tier.objects import LogObject
 from redbroker.features.tier.owner import Owner
 from redbroker.features.tier.recovery import Recovery
 from redbroker.features.tier.snapshots import Snapshots
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from tests.support import delayed_events
 from tests.support.clusters import Cluster
@@ -381,12 +382,12 @@ async def test_workers_that_ran_on_continue_after_the_recovery(valkey: Any, buck
             with pytest.raises(KafkaError, match="fix: redbroker tier recover"):
                 await call
         assert engine.topics.get("t") == topic
-        assert engine.tier.owner is not None
-        await engine.tier.owner.check()
-        assert not engine.tier.owner.owned
+        assert engine.part(WorkerTier).owner is not None
+        await engine.part(WorkerTier).owner.check()
+        assert not engine.part(WorkerTier).owner.owned
         await again(valkey.url, bucket)
-        await engine.tier.owner.check()
-        assert engine.tier.owner.owned
+        await engine.part(WorkerTier).owner.check()
+        assert engine.part(WorkerTier).owner.owned
         await engine.topics.reload()
         assert engine.topics.by_id(topic.id) is not None
         assert await read_all(engine, topic) == list(range(copied))
@@ -470,9 +471,9 @@ async def test_a_cluster_is_found_by_its_first_snapshot(valkey: Any, bucket: str
     async with tiered_engine(valkey.url, bucket) as engine:
         await engine.topics.create("t", configs=TIERED)
         await write_snapshot(engine)
-        assert engine.tier.bucket is not None
-        await engine.tier.bucket.delete([f"owners/{engine.cluster_id}"])
-        await engine.tier.bucket.put("other/file", b"")
+        assert engine.part(WorkerTier).bucket is not None
+        await engine.part(WorkerTier).bucket.delete([f"owners/{engine.cluster_id}"])
+        await engine.part(WorkerTier).bucket.put("other/file", b"")
     valkey.flush()
     assert [each["topic"] for each in (await again(valkey.url, bucket))["topics"]] == ["t"]
 
@@ -505,12 +506,17 @@ async def test_objects_before_a_missing_one_are_kept_until_it_is_back(
     found = await again(valkey.url, bucket)
     assert "7 objects between the offsets 0 and" in found["problems"][0]
     async with tiered_engine(valkey.url, bucket) as engine:
-        assert engine.tier.bucket is not None
+        assert engine.part(WorkerTier).bucket is not None
         start, _, end = await local_range(engine, topic)
         assert 0 < start < end
         assert await read_all(engine, topic, start) == list(range(start, end))
         checking = Checking(
-            engine.storage, engine.settings, engine.topics, engine.tier.bucket, engine.cluster_id, delete=True
+            engine.storage,
+            engine.settings,
+            engine.topics,
+            engine.part(WorkerTier).bucket,
+            engine.cluster_id,
+            delete=True,
         )
         assert {each.kind for each in (await checking.run()).problems} == {"unknown"}
         await clean(engine, topic)

@@ -17,6 +17,7 @@ from redbroker.features.tier.objects import LogObject
 from redbroker.features.tier.restoring import UNKNOWN_LOG, estimate_first_written, plan_restore, store_restored_log
 from redbroker.features.tier.snapshots import SavedLog
 from redbroker.features.tier.status import TierStatus, load_tier_status
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from tests.support.errors import raises_code
 from tests.support.tiered import (
@@ -105,8 +106,10 @@ async def test_evicted_names_are_restored_when_they_are_needed(engine: Engine, n
     if need == "search":
         assert (await engine.log.find_time([(topic, 0, 1_050)]))[0] == (50, 1_050, 1)
     elif need == "check":
-        assert engine.tier.bucket is not None
-        checking = Checking(engine.storage, engine.settings, engine.topics, engine.tier.bucket, engine.cluster_id)
+        assert engine.part(WorkerTier).bucket is not None
+        checking = Checking(
+            engine.storage, engine.settings, engine.topics, engine.part(WorkerTier).bucket, engine.cluster_id
+        )
         assert (await checking.run()).problems == []
     else:
         if need == "copy":  # Redis then has only the new names
@@ -133,8 +136,8 @@ async def test_names_before_a_lost_object_stay_missing(engine: Engine) -> None:
     topic = await copied_topic(engine, 50)
     names = await objects(engine, topic)
     [_, lost, *_] = await in_bucket(engine)
-    assert engine.tier.bucket is not None
-    await engine.tier.bucket.delete([f"{engine.cluster_id}/log/{lost}"])
+    assert engine.part(WorkerTier).bucket is not None
+    await engine.part(WorkerTier).bucket.delete([f"{engine.cluster_id}/log/{lost}"])
     await lose(engine, topic, "objects")
     with pytest.raises(AssertionError, match="Redis knows no object"):
         await read_all(engine, topic)
@@ -160,9 +163,9 @@ async def test_a_new_topic_without_objects_is_opened_empty(engine: Engine) -> No
 @pytest.mark.parametrize("empty", [False, True])
 async def test_without_the_bucket_the_partition_stays_missing(engine: Engine, tmp_path: Path, *, empty: bool) -> None:
     topic = await copied_topic(engine, 50)
-    assert engine.tier.owner is not None
-    await engine.tier.owner.claim()
-    await engine.tier.owner.check()
+    assert engine.part(WorkerTier).owner is not None
+    await engine.part(WorkerTier).owner.claim()
+    await engine.part(WorkerTier).owner.check()
     await lose(engine, topic)
     shutil.move(tmp_path / "bucket", tmp_path / "away")
     if empty:  # it is not mounted

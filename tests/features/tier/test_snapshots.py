@@ -13,6 +13,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.features.tier import snapshots as snapshots_module
 from redbroker.features.tier.owner import Owner
 from redbroker.features.tier.snapshots import DAY_MS, HOUR_MS, Snapshot, Snapshots, select_superfluous
+from redbroker.features.tier.tier import WorkerTier
 from tests.support.tiered import TIERED, put, snapshots
 
 pytestmark = pytest.mark.slow
@@ -67,7 +68,7 @@ async def test_only_a_change_writes_a_snapshot_also_after_a_clock_was_ahead(engi
 
 
 async def test_a_redis_that_was_emptied_writes_no_snapshot(engine: Engine, valkey: Any) -> None:
-    owner = engine.tier.owner
+    owner = engine.part(WorkerTier).owner
     assert isinstance(owner, Owner)
     await engine.topics.create("t")
     written = snapshots(engine)

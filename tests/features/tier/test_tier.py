@@ -15,6 +15,7 @@ from redbroker.engine.groups.lag import Lag
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.storage import StorageError, parse_info
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.delayed_events import an_event, store
@@ -71,7 +72,7 @@ async def test_a_wrong_url_can_be_corrected(valkey: Any, tmp_path: Path) -> None
             async with tiered_engine(valkey.url, url):
                 pass
     async with tiered_engine(valkey.url, tmp_path / "bucket") as engine:
-        assert engine.tier.bucket
+        assert engine.part(WorkerTier).bucket
 
 
 async def test_another_bucket_is_rejected(engine: Engine, valkey: Any, tmp_path: Path) -> None:
@@ -83,8 +84,8 @@ async def test_another_bucket_is_rejected(engine: Engine, valkey: Any, tmp_path:
 async def test_the_bucket_can_be_changed_until_a_topic_is_tiered(valkey: Any, tmp_path: Path) -> None:
     for name in ("first", "second"):
         async with tiered_engine(valkey.url, tmp_path / name) as engine:
-            assert engine.tier.bucket is not None
-            assert engine.tier.bucket.url.endswith(name)
+            assert engine.part(WorkerTier).bucket is not None
+            assert engine.part(WorkerTier).bucket.url.endswith(name)
             if name == "second":
                 await engine.topics.create("t", configs=TIERED)
             await engine.workers.deregister()
@@ -131,7 +132,7 @@ async def test_many_readers_in_an_app_share_what_a_worker_returns(engine: Engine
         reads = [app.log.read([Read(topic, 0, 20, 5_000)], max_bytes=5_000) for _ in range(40)]
         results = [result for [result] in await asyncio.gather(*reads)]
         assert {result.batches[0].base_offset for result in results} == {20}
-    assert engine.tier.stats.cache_hits < 10
+    assert engine.part(WorkerTier).stats.cache_hits < 10
 
 
 async def test_a_worker_starts_although_the_bucket_of_its_cluster_has_an_error(

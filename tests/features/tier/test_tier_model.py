@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,7 +36,9 @@ from redbroker.engine.transactions.held_up import HeldUp
 from redbroker.features.tier import log_object, parts, reading
 from redbroker.features.tier.copying import Copying
 from redbroker.features.tier.reading import TierReader
+from redbroker.features.tier.retention import TieredRetention
 from redbroker.features.tier.stats import TierStats
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
@@ -149,11 +152,11 @@ class Janitor:
         return self._send(lambda: self._engine.storage.call(*words))
 
     def put(self, path: str, data: bytearray) -> Awaitable[Any]:
-        assert self._engine.tier.bucket is not None
-        return self._send(lambda: self._engine.tier.bucket.put(path, bytes(data)))  # type: ignore[union-attr]
+        assert self._engine.part(WorkerTier).bucket is not None
+        return self._send(lambda: self._engine.part(WorkerTier).bucket.put(path, bytes(data)))  # type: ignore[union-attr]
 
     def get(self, *words: Any) -> Awaitable[Any]:
-        return self._send(lambda: self._engine.tier.bucket.get(*words))  # type: ignore[union-attr]
+        return self._send(lambda: self._engine.part(WorkerTier).bucket.get(*words))  # type: ignore[union-attr]
 
     async def _send(self, request: Callable[[], Awaitable[Any]]) -> Any:
         if self._dead:
@@ -197,7 +200,7 @@ class Janitor:
 
 def new_reader(worker: Engine) -> TierReader:
     """What a restarted worker has."""
-    tier = worker.tier
+    tier = worker.part(WorkerTier)
     assert tier.bucket is not None and tier.reader is not None
     restoring = tier.reader._restoring
     return TierReader(worker.storage, tier.bucket, worker.cluster_id, worker.settings, TierStats(), restoring)
@@ -257,7 +260,15 @@ class TierModel(RuleBasedStateMachine):
         self.pressure = Pressure(one.storage, one.settings)
         self.janitors = [Janitor(engine, self.pressure, self.late) for engine in self.place.workers]
         self.retention = [
-            Retention(each.storage, each.log.partitions, each.topics, each.settings, self.pressure, JanitorStats())
+            Retention(
+                each.storage,
+                each.log.partitions,
+                each.topics,
+                each.settings,
+                self.pressure,
+                JanitorStats(),
+                partial(TieredRetention, each.storage, each.log.partitions, self.pressure),
+            )
             for each in self.place.workers
         ]
 

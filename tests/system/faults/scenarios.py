@@ -23,12 +23,13 @@ import redis
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.scripts import Script, all_scripts
+from redbroker.engine.scripts import Script
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
 from redbroker.wire.records import build_batch
 from tests.support.any_release import open_engine
 from tests.support.clusters import a_cluster
+from tests.support.lua_files import all_scripts
 from tests.support.servers import Server, started, wait_until
 from tests.support.storages import make_script
 from tests.system.faults.apart import a_network

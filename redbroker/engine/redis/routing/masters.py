@@ -3,12 +3,12 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.idleness import Idleness
 from redbroker.engine.redis.connection import Connection
-from redbroker.engine.redis.discovery import ask_node, discover
+from redbroker.engine.redis.discovery import ask_node
 from redbroker.engine.redis.routing.new_replicas import mark_loading_replicas
 from redbroker.engine.redis.routing.node import Node
 from redbroker.engine.redis.routing.route_table import RouteTable
@@ -34,6 +34,7 @@ class Masters:
         self,
         target: Target,
         topology: Topology,
+        find_masters: Callable[[list[Address]], Awaitable[Topology]],
         routes: RouteTable,
         create_node: Callable[[Address], Node],
         idleness: Idleness,
@@ -49,6 +50,7 @@ class Masters:
         """How many replicas each master has, with the missing ones. Empty unless a Redis Cluster decides that."""
         self.refresh_task: asyncio.Task[None] | None = None
         self._target = target
+        self._find_masters = find_masters  # it gets the addresses of the known masters
         self._routes = routes
         self._create_node = create_node
         self._idleness = idleness
@@ -156,7 +158,7 @@ class Masters:
         A single server can become a cluster, and a cluster of one master a single server. Only that master is believed
         in this: any other address may lead to a server without its data.
         """
-        topology = await discover(self._target, list(self.nodes))
+        topology = await self._find_masters(list(self.nodes))
         known = self.topology
         if topology.cluster != known.cluster:
             if len(known.masters) > 1 or known.quorum is not None:

@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+from functools import partial
+from typing import TYPE_CHECKING
 
 import hiredis
 
@@ -11,6 +13,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedPipeline
 from redbroker.engine.redis.command import Command
 from redbroker.engine.redis.connection import Connection, open_connection
+from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.pipeline import Pipeline
 from redbroker.engine.redis.reply_errors import TOO_OLD, TRANSIENT, UNSETTLED, code_of, is_unknown, translate
 from redbroker.engine.redis.routing.epochs import EpochConfirmer
@@ -24,8 +27,10 @@ from redbroker.engine.redis.service.service import INFO_PROBE, Service
 from redbroker.engine.redis.target import Target
 from redbroker.engine.redis.topology import Topology, read_redirect
 from redbroker.engine.storage import Address, Argument, Storage
-from redbroker.engine.wiring import import_voters
 from redbroker.settings.config import Settings
+
+if TYPE_CHECKING:
+    from redbroker.engine.redis.extensions import Voters
 
 RETRY_DELAY_S = 0.01
 RETRY_DELAY_DOUBLINGS_MAX = 4
@@ -46,18 +51,26 @@ class CommandRouter:
     """Implements `pipeline.Router`. It creates the pipelines of each master, and starts to connect to the masters."""
 
     def __init__(
-        self, storage: Storage, settings: Settings, target: Target, topology: Topology, scripts: ScriptCache
+        self,
+        storage: Storage,
+        settings: Settings,
+        target: Target,
+        topology: Topology,
+        scripts: ScriptCache,
+        voters: Voters | None,
     ) -> None:
         self.settings = settings
         self.stats = storage.stats
         self.target = target
         self.routes = RouteTable(settings, has_voters=storage.keeps_in_sync)
-        self.masters = Masters(target, topology, self.routes, self._create_node, storage.idleness)
+        find_masters = partial(voters.discover if voters else discover, target)
+        self.masters = Masters(target, topology, find_masters, self.routes, self._create_node, storage.idleness)
         self.epochs = EpochConfirmer(storage)
         self.sends_info_probe = True
         """Whether a new connection checks that scripts may run INFO. Only needed while the storage opens."""
         self._storage = storage
         self._scripts = scripts
+        self._voters = voters
         self._rejections_log = RateLimitedLog(log)
         self.masters.apply(topology)
 
@@ -70,10 +83,10 @@ class CommandRouter:
         acked: AckedPipeline
         if self._storage.service:
             acked = ServicePipeline(self, address, self._storage.service)
-        elif topology.quorum is None:
+        elif self._voters is None:
             acked = AckedPipeline(self, address)
         else:
-            acked = import_voters().create_pipeline(self, address, topology.copies_key(address))
+            acked = self._voters.create_pipeline(self, address, topology.copies_key(address))
         return Node(address, pipeline, acked)
 
     def switch_to_service(self, service: Service) -> None:

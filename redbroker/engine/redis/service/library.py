@@ -10,10 +10,12 @@ epoch that its process has seen. If the stored one is lower, a new one begins.
 
 import hashlib
 import re
+from collections.abc import Mapping
 from functools import cache
+from pathlib import Path
 from typing import NamedTuple
 
-from redbroker.engine.scripts import Script, find_scripts
+from redbroker.engine.scripts import Script, find_script_files, read_contract, script
 
 TOKEN = b"""
 local token
@@ -43,41 +45,43 @@ NEED_MEMORY = {"append", "compact_copy", "compact_index", "compact_write"}
 
 
 class Library(NamedTuple):
-    """A library of Redis functions. Their names begin with `name`, and they replace the `scripts`."""
+    """A library of Redis functions. Their names begin with `name`, and they replace scripts."""
 
     name: bytes
     source: bytes
-    scripts: frozenset[str]
+    contracts: Mapping[str, dict[str, list[str]]]
+    """The parsed header of each script that it replaces, by the name of the script."""
 
 
 @cache
-def library() -> Library:
-    """Build the library of this version, with a function for each script that reads INFO.
+def build_library(folders: tuple[Path, ...]) -> Library:
+    """Build the library of this version, with a function for each script in these folders that reads INFO.
 
     Its name contains a hash of its code. Changed comments do not change it.
     """
-    scripts = find_scripts(INFO_CALL)
+    paths = find_script_files(INFO_CALL, folders)
     parts = [TOKEN]
-    for script in scripts:
-        parts.append(_convert_to_function(script))
-        parts.append(_format_registration(script.name))
-        if script.name == "append":
+    for path in paths:
+        parts.append(_convert_to_function(script(path.stem, path.parent)))
+        parts.append(_format_registration(path.stem))
+        if path.stem == "append":
             # The same function under a second name, which Redis also runs when its memory is full.
             parts.append(_format_registration("append_full"))
     code = b"\n".join(parts)
     version = hashlib.sha1(code).hexdigest()[:8].encode()
     head = b"#!lua name=redbroker_%b\nlocal NAME, VERSION = 'redbroker_%b_', '%b'" % (version, version, version)
-    return Library(b"redbroker_%b_" % version, head + code, frozenset(script.name for script in scripts))
+    contracts = {path.stem: read_contract(path) for path in paths}
+    return Library(b"redbroker_%b_" % version, head + code, contracts)
 
 
-def _convert_to_function(script: Script) -> bytes:
+def _convert_to_function(lua_script: Script) -> bytes:
     """Return the source of a script as the Lua function `run`, for a service that forbids INFO in scripts.
 
     Its calls of INFO are replaced by the library's token: a Lua variable that gets a new value after a failover or a
     restart, as the replication id does. The function takes one more argument, `seen`: the highest leader epoch that the
     caller has seen.
     """
-    body = script.source
+    body = lua_script.source
     for name, statements in FIRST_STATEMENTS.items():
         body = re.sub(rb"local function %b\(.*?\)" % name, rb"\g<0> " + statements, body)
     body = INFO_CALL.sub(INFO_FROM_TOKEN, body)

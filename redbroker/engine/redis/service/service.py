@@ -10,8 +10,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.health.findings import Finding
 from redbroker.engine.redis.command import Command
 from redbroker.engine.redis.pipeline import Pipeline
-from redbroker.engine.redis.service.library import library
-from redbroker.engine.scripts import Script, find_lua_file, read_contract
+from redbroker.engine.redis.service.library import Library
+from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Argument, Storage, StorageError
 
 INFO_PROBE = """
@@ -26,13 +26,12 @@ log = logging.getLogger(__name__)
 
 
 @cache
-def _get_function(name: str, suffix: bytes = b"") -> tuple[Script, dict[str, list[str]]]:
-    """Return the Redis function that replaces the script `name`, and the parsed header of that script.
+def _get_function(library_name: bytes, name: str, suffix: bytes = b"") -> Script:
+    """Return the Redis function of a library that replaces the script `name`.
 
     `suffix` selects a variant of the function: with `_full`, it also runs when the memory of Redis is full.
     """
-    function = Script(name, source=b"", sha=library().name + name.encode() + suffix)
-    return function, read_contract(find_lua_file(name))
+    return Script(name, source=b"", sha=library_name + name.encode() + suffix)
 
 
 class Service:
@@ -41,8 +40,9 @@ class Service:
     `problem` is the reason why scripts cannot use INFO, as `INFO_PROBE` has returned it.
     """
 
-    def __init__(self, problem: str) -> None:
-        self.token = Script("token", source=b"", sha=library().name + b"token")
+    def __init__(self, problem: str, library: Library) -> None:
+        self._library = library
+        self.token = _get_function(library.name, "token")
         self.replicas: dict[str, int] = {}  # by master, as the last WAIT has counted them. INFO always lists one
         self._problem = problem.rstrip(".")
         self._load_error = ""
@@ -57,9 +57,10 @@ class Service:
         The function gets one more argument: the highest leader epoch that this process has seen for the partition.
         When `command` ends, the epoch in its reply is noted for later calls.
         """
-        if script.name not in library().scripts:
+        header = self._library.contracts.get(script.name)
+        if header is None:
             return script, args
-        function, header = _get_function(script.name)
+        function = _get_function(self._library.name, script.name)
         if script.name == "append":
             # Even a Redis with full memory must accept transaction markers, and calls without batches, which append
             # delayed records. These use the variant `append_full`.
@@ -67,7 +68,7 @@ class Service:
             is_marker = isinstance(transaction_step, bytes) and transaction_step.startswith((b"commit", b"abort"))
             has_no_batches = len(args) == len(header["ARGV"])
             if has_no_batches or is_marker:
-                function, _ = _get_function(script.name, b"_full")
+                function = _get_function(self._library.name, script.name, b"_full")
         state_key = keys[header["KEYS"].index("state")] if "state" in header["KEYS"] else b""
         if "leader_epoch" in header["RETURNS"]:
             epoch_position = header["RETURNS"].index("leader_epoch")
@@ -111,7 +112,7 @@ class Service:
 
         if pipeline in self._loading_pipelines:
             return
-        if call := pipeline.send_control("FUNCTION", "LOAD", library().source):
+        if call := pipeline.send_control("FUNCTION", "LOAD", self._library.source):
             self._loading_pipelines.add(pipeline)
             call.add_done_callback(note_result)
 

@@ -24,6 +24,7 @@ from redbroker.engine.metadata.configs import list_queue_topics
 from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.admin.limit_reports import LimitRow, count_running, load_limits
 from redbroker.features.jobs.admin.set_reports import SetRow, list_sets
+from redbroker.features.jobs.storage.finished import FinishedJobs
 from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import iter_records
@@ -306,7 +307,7 @@ async def _find_holding_groups(engine: Engine, queue: str, topics: Collection[To
         return []
     _, keep_ms = keep_rule
     now_ms = int(time.time() * 1000)
-    find_groups_behind = engine.janitor.finished_jobs.find_groups_behind
+    find_groups_behind = engine.part(FinishedJobs).find_groups_behind
     holding_groups = set()
     for topic in topics:
         for partition in range(topic.partitions):

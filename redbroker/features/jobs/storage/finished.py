@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import value_or_raise
+from redbroker.engine import Engine
 from redbroker.engine.janitor.compaction import Compaction
 from redbroker.engine.log.log import ACKS_ALL, Append
 from redbroker.features.jobs.storage.leading_requests import REQUEST_KEEP_MS, find_end_of_requests
@@ -26,13 +27,11 @@ from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
     from array import array
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Iterable
     from uuid import UUID
 
-    from redbroker.engine.health.pressure import Pressure
-    from redbroker.engine.janitor.other_groups import GroupPosition, OtherGroups
+    from redbroker.engine.janitor.other_groups import GroupPosition
     from redbroker.engine.janitor.stats import JanitorStats
-    from redbroker.engine.janitor.unread import UnreadCounter
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.metadata.topic import Topic
@@ -48,24 +47,14 @@ GAIN_IF_FULL = 20
 class FinishedJobs:
     """Deletes finished jobs. Workers and the processes that run jobs use it, also at the same time."""
 
-    def __init__(
-        self,
-        *,
-        log: Log,
-        shares: Shares,
-        other_groups: OtherGroups,
-        open_counter: Callable[[], Awaitable[UnreadCounter | None]],
-        settings: Settings,
-        pressure: Pressure,
-        stats: JanitorStats,
-    ) -> None:
-        self._log = log
-        self._shares = shares
-        self._other_groups = other_groups
-        self._open_counter = open_counter
-        self._settings = settings
-        self._pressure = pressure
-        self._stats = stats
+    def __init__(self, engine: Engine) -> None:
+        self._log = engine.log
+        self._shares = engine.shares
+        self._other_groups = engine.reading.other_groups
+        self._open_counter = engine.janitor.retention.open_counter
+        self._settings = engine.settings
+        self._pressure = engine.pressure
+        self._stats = engine.janitor.stats
         self._ordinary_starts: dict[tuple[str, int], tuple[UUID, int]] = {}
         """By partition, the id of its topic and the start of its log, if that is known to be no request."""
 

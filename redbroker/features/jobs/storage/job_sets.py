@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.delayed import build_partition_keys, check_writable, make_lookup_key, read_fields
+from redbroker.features.jobs import LUA
 from redbroker.features.jobs.storage.results import UNFINISHED_MS
 
 if TYPE_CHECKING:
@@ -242,11 +243,11 @@ class JobSets:
 
     async def _run(self, topic: Topic, operation: str, *args: Argument) -> Any:
         """Run a script that only reads, or whose change a failover may lose."""
-        return await self._storage.run(script(operation), self._script_keys(topic, operation), args)
+        return await self._storage.run(script(operation, LUA), self._script_keys(topic, operation), args)
 
     async def _write(self, topic: Topic, operation: str, *args: Argument) -> Any:
         """Run a script, and wait for as many copies as acks=all does."""
-        return await self._shares.write(topic, operation, self._script_keys(topic, operation), args)
+        return await self._shares.write(topic, operation, self._script_keys(topic, operation), args, folder=LUA)
 
     def _script_keys(self, topic: Topic, operation: str) -> tuple[bytes, ...]:
         keys = self._partition_keys(topic)

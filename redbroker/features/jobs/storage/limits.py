@@ -10,6 +10,7 @@ from redbroker.base.errors import value_or_raise
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.scripts import script
+from redbroker.features.jobs import LUA
 from redbroker.features.jobs.rules.key_names import build_key_prefix
 from redbroker.features.jobs.storage.parking import count_parked
 
@@ -108,7 +109,7 @@ class Limits:
         args: list[str | int] = [member, sequence, lease_ms, " ".join(map(str, wanted)), DECLARED_MS, has_no_expiry]
         for limit in limits:
             args += limit
-        grants, *rooms = await self._storage.run(script("take_permits"), (key,), args)
+        grants, *rooms = await self._storage.run(script("take_permits", LUA), (key,), args)
         return [grant == "1" for grant in grants.decode()], [(room, wait_ms) for room, wait_ms, *_ in rooms]
 
     async def are_declared(self, queue: str) -> bool:
@@ -130,7 +131,7 @@ class Limits:
         args: list[str | int] = ["", 0, 0, "", 0, 0]  # without a member, the script only reads
         for function, limit in limits.items():
             args += (function, *limit.totals, 0)
-        _, *rooms = await self._storage.run(script("take_permits"), (key,), args)
+        _, *rooms = await self._storage.run(script("take_permits", LUA), (key,), args)
         states = []
         for (function, limit), (room, _, running, started) in zip(limits.items(), rooms, strict=True):
             if limit == NO_LIMIT:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.shares import PARK_MS
+from redbroker.features.jobs import LUA
 
 if TYPE_CHECKING:
     from redbroker.engine.shares.shares import SharePartition
@@ -62,7 +63,7 @@ async def line_up_jobs(
     args: list[bytes | str | int] = [share.partition.topic.hex, f"={member}", park_ms]
     for job in sorted(jobs):
         args += job
-    is_complete, *offsets = await storage.run(script("line_up"), _list_keys(share), args)
+    is_complete, *offsets = await storage.run(script("line_up", LUA), _list_keys(share), args)
     return bool(is_complete), offsets
 
 
@@ -81,7 +82,7 @@ async def advance_key_lines(
     for line, size, count, left_offsets, aside_offsets in lines:
         args += line, size, count, " ".join(map(str, left_offsets)), " ".join(map(str, aside_offsets))
     keys = *_list_keys(share), share.keys.free
-    are_locked, *results = await storage.run(script("advance_lines"), keys, args, once=lock_max > 0)
+    are_locked, *results = await storage.run(script("advance_lines", LUA), keys, args, once=lock_max > 0)
     return bool(are_locked), [(bool(has_more), offsets) for has_more, *offsets in results]
 
 
@@ -102,4 +103,4 @@ async def _run_action(
     args: list[bytes | str | int] = [share.partition.topic.hex, action, f"={member}", park_ms]
     for item in items:
         args += item
-    return list(await storage.run(script("parked_jobs"), (*_list_keys(share), share.keys.free), args))
+    return list(await storage.run(script("parked_jobs", LUA), (*_list_keys(share), share.keys.free), args))

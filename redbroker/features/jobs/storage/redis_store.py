@@ -25,6 +25,7 @@ from redbroker.features.jobs.rules.timetable import (
 from redbroker.features.jobs.rules.unique_purpose import read_purpose
 from redbroker.features.jobs.storage.batches import BYTES_MAX, HEADERS_MAX, has_key
 from redbroker.features.jobs.storage.changes import STORE_TIMEOUT_S, QueueChanges
+from redbroker.features.jobs.storage.finished import FinishedJobs
 from redbroker.features.jobs.storage.option_rules import check_skip_if_busy
 from redbroker.features.jobs.storage.origin import Origin, encode_no_result
 from redbroker.features.jobs.storage.parking import (
@@ -645,7 +646,7 @@ class RedisStore(RedisSets):
         await self._engine.activity.store(self._queue, part, texts)
 
     async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
-        await self._engine.janitor.finished_jobs.delete(topic, partition, self._queue, keep_ms, now_ms)
+        await self._engine.part(FinishedJobs).delete(topic, partition, self._queue, keep_ms, now_ms)
 
 
 def must_keep_order(record: NewRecord) -> bool:

@@ -23,6 +23,7 @@ from redbroker.engine.joined_calls import JoinedCalls
 from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
+from redbroker.features.jobs import LUA
 from redbroker.features.jobs.rules.records import TTL_MS, digest
 from redbroker.features.jobs.storage.keys import ResultKeys
 from redbroker.features.jobs.storage.replies import FIRST_READ_S, Replies, WaitForReply
@@ -170,7 +171,7 @@ class Results:
         deliveries: Deliveries,
     ) -> None:
         self._storage = storage
-        self._calls = JoinedCalls(storage, share_slots=False)
+        self._calls = JoinedCalls(storage, share_slots=False, folder=LUA)
         self._notifications = notifications
         self._prefix = settings.key_prefix
         self._durability = durability
@@ -233,7 +234,7 @@ class Results:
         key = self._job_key(job_id)
         keys = key, partition.keys.producers
         args = queue, sent, identity, UNFINISHED_MS, self._expiry.track_expiry(key, UNFINISHED_MS)
-        lua_script = script("register_appended")
+        lua_script = script("register_appended", LUA)
         if replicas is None:
             return self._storage.run(lua_script, keys, args)
         return self._storage.run_acked(lua_script, keys, args, replicas=replicas, timeout_ms=self._timeout_ms)
@@ -387,7 +388,7 @@ class Results:
         If `queue` is given and the job belongs to another queue, only the name of that queue is loaded.
         """
         await self._storage.idleness.wake()
-        reply = await self._storage.run(script("read_job"), (self._job_key(job_id),), (int(brief), queue))
+        reply = await self._storage.run(script("read_job", LUA), (self._job_key(job_id),), (int(brief), queue))
         now_ms, *names_and_values = count_reply(reply)
         if not names_and_values:
             return None
@@ -410,7 +411,7 @@ class Results:
 
     async def measure_value(self, job_id: str) -> int:
         """Return the size of the result of a job."""
-        return int(await self._storage.run(script("result_bytes"), (self._job_key(job_id),), ()))
+        return int(await self._storage.run(script("result_bytes", LUA), (self._job_key(job_id),), ()))
 
     async def find_queue(self, job_id: str) -> str | None:
         """Return the queue of a job: an empty string if its state does not name one, and None if the job is unknown."""

@@ -5,6 +5,7 @@ that is due now (see delayed.py), and sets the next time. It does both by compar
 however many processes try.
 """
 
+from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.types import TopicPartition
@@ -12,6 +13,7 @@ from redbroker.engine.keys import PartitionKeys, ShareKeys
 from redbroker.engine.loads import check_loads, count_reply
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.delayed import check_writable, new_id, read_field_starts, read_fields
+from redbroker.features.jobs import LUA
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
@@ -79,7 +81,7 @@ class Schedules:
     def __init__(self, shares: Shares, pressure: Pressure) -> None:
         self._pressure = pressure
         self._storage = shares.storage
-        self._write = shares.write
+        self._write = partial(shares.write, folder=LUA)
         self._prefix = shares.prefix
         self._notifications = shares.notifications
 
@@ -122,7 +124,7 @@ class Schedules:
         """Return the schedules that are due by the clock of Redis. One call returns a limited number."""
         keys = self._partition_keys(topic)
         script_keys = (keys.schedules, keys.schedule_times)
-        now_ms, next_ms, *names_and_values = await self._storage.run(script("due_schedules"), script_keys, ())
+        now_ms, next_ms, *names_and_values = await self._storage.run(script("due_schedules", LUA), script_keys, ())
         schedules = {
             name.decode(): Schedule.unpack(count_reply(value))
             for name, value in zip(names_and_values[::2], names_and_values[1::2], strict=True)

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.engine.keys import ShareKeys
 from redbroker.engine.scripts import script
+from redbroker.features.jobs import LUA
 
 if TYPE_CHECKING:
     from redbroker.engine.log.partition import Partition
@@ -22,6 +23,8 @@ async def free_unique_keys(shares: Shares, partition: Partition, queue: str) -> 
     held = ShareKeys(shares.prefix, partition.name, queue).held
     script_keys = (keys.state, keys.shares, held, keys.delayed, keys.unique)
     for _ in range(SAMPLES_MAX):
-        deleted_count = await shares.storage.run(script("free_unique_keys"), script_keys, (partition.topic.hex, queue))
+        deleted_count = await shares.storage.run(
+            script("free_unique_keys", LUA), script_keys, (partition.topic.hex, queue)
+        )
         if not deleted_count:
             return

@@ -6,7 +6,7 @@ too, unless this voter replies at once that it is current. A state that the proc
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 from redbroker.base.background import cancel_and_wait
@@ -15,9 +15,10 @@ from redbroker.engine.redis.connection import ReplyError, connected
 from redbroker.engine.redis.discovery import OTHER_REPLIES_S, SINGLE_SLOT, select_newest
 from redbroker.engine.redis.queries import TIMEOUT_S, describe_connection_error
 from redbroker.engine.redis.replicas import Replica
+from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.redis.topology import Master, Topology
-from redbroker.engine.storage import Address, StorageError, parse_address
+from redbroker.engine.storage import Address, Storage, StorageError, VotedState, parse_address
 from redbroker.features.quorum.rules.report import QuorumReport, VoterStatus
 from redbroker.features.quorum.rules.state import QuorumState
 from redbroker.features.quorum.rules.voter import Entry, compute_state_digest
@@ -95,6 +96,19 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
     return QuorumReport(state, member_statuses, member_errors)
 
 
+def as_full_state(state: VotedState) -> QuorumState:
+    """Return the state of a topology with all its fields. The engine's type for it has only some."""
+    assert isinstance(state, QuorumState)  # only `discover_by_voters` creates such topologies
+    return state
+
+
+async def read_storage_report(storage: Storage, timeout_s: float) -> QuorumReport:
+    """Return what the voters of a storage report now. Never fails: the report has the errors."""
+    assert isinstance(storage, RedisStorage)
+    assert storage.quorum is not None
+    return await read_report(as_full_state(storage.quorum), storage.target.seed_access, timeout_s)
+
+
 def _pick_follower(voters: Sequence[Address]) -> Address | None:
     """Return a random voter that is not the leader, or the leader if there is no other.
 
@@ -115,15 +129,17 @@ def _pick_follower(voters: Sequence[Address]) -> Address | None:
     return random.choice(followers or voters)
 
 
-async def discover_by_voters(target: Target, *, knows_masters: bool, timeout_s: float) -> Topology:
+async def discover_by_voters(
+    target: Target, known_masters: Iterable[Address] = (), *, timeout_s: float = TIMEOUT_S
+) -> Topology:
     """Read the topology from the voters.
 
-    With `knows_masters`, one voter is asked alone first. Its reply is enough if it arrives quickly and is marked as
+    With `known_masters`, one voter is asked alone first. Its reply is enough if it arrives quickly and is marked as
     current: the voter has just confirmed a heartbeat of its leader, so others are unlikely to know more. Otherwise all
     voters are asked, and the newest state is used.
     """
     # Asking a single voter first keeps the load of the voters low.
-    first_voter = _pick_follower(target.seeds) if knows_masters else None
+    first_voter = _pick_follower(target.seeds) if known_masters else None
     has_current_reply = False
 
     async def ask_voter(address: Address) -> Topology:

@@ -11,6 +11,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbroker.base.periodic import repeat
+from redbroker.features.quorum.redis.discovery import as_full_state
 from redbroker.features.quorum.rules.state import ALL_SLOTS, EVENTS_MAX, Event
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class InSyncCopies:
         self._durability = durability
         self._interval_s = settings.metadata_refresh_ms / 1000
         quorum = storage.topology.quorum
-        self._logged_events: deque[Event] = deque(quorum.events if quorum else (), maxlen=2 * EVENTS_MAX)
+        self._logged_events: deque[Event] = deque(as_full_state(quorum).events if quorum else (), maxlen=2 * EVENTS_MAX)
         self._writes_stopped = False
         self._missing_since_s: float | None = None
         storage.masters.on_refresh(self.use_topology)
@@ -46,11 +47,12 @@ class InSyncCopies:
         """Pass the numbers of copies in a new topology to `durability`, and log the voters' new events."""
         if topology.quorum is None:
             return
-        for event in topology.quorum.events:
+        state = as_full_state(topology.quorum)
+        for event in state.events:
             if event not in self._logged_events:  # the same events are listed again in later states
                 self._logged_events.append(event)
                 log.info("Voters: %s.", event.text)
-        self._durability.use_in_sync_copies(topology.quorum.copies_min)
+        self._durability.use_in_sync_copies(state.copies_min)
         self._durability.set_replicas(
             (master.ranges if topology.cluster else ALL_SLOTS, master.replicas) for master in topology.masters
         )
@@ -102,5 +104,5 @@ class InSyncCopies:
             connected = {f"{host.decode()}:{port.decode()}" for host, port, _ in clients}
             for shard in quorum.shards:
                 if master in shard.in_sync:
-                    missing |= shard.in_sync.keys() - connected - {master}
+                    missing |= set(shard.in_sync) - connected - {master}
         return missing

@@ -3,6 +3,7 @@
 from redbroker.engine.keys import copies_key
 from redbroker.engine.redis.permissions import COMMAND_IN_SCRIPT, format_check_request, format_rule
 from redbroker.engine.scripts import script
+from redbroker.features.quorum import LUA
 
 VOTER_COMMANDS = (
     "EVAL", "WAIT", "INFO", "HGET", "HMGET", "DEL", "WATCH", "MULTI", "EXEC", "ASKING", "READONLY", "REPLICAOF",
@@ -20,7 +21,7 @@ def format_voter_rules() -> str:
 
     Applying these rules to an existing user does not change its passwords.
     """
-    commands_in_script = COMMAND_IN_SCRIPT.findall(script("name_copies").source.decode())
+    commands_in_script = COMMAND_IN_SCRIPT.findall(script("name_copies", LUA).source.decode())
     commands = sorted({*VOTER_COMMANDS, *OPTIONAL_VOTER_COMMANDS, *commands_in_script})
     command_rules = " ".join(map(format_rule, commands))
     return f"on resetkeys ~{copies_key().decode()}* resetchannels -@all {command_rules}"

@@ -1,32 +1,35 @@
-"""All that the engine calls if voters select its masters. It gets this from `engine/wiring.py`."""
+"""All that the storage calls if voters select its masters."""
 
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
+from redbroker.engine.redis.inspection import REPLICA_TIMEOUT_S
 from redbroker.features.quorum.redis.checks import QUORUM_CONFIGS, check_copy
-from redbroker.features.quorum.redis.discovery import discover_by_voters, read_report
-from redbroker.features.quorum.redis.in_sync_copies import InSyncCopies
+from redbroker.features.quorum.redis.discovery import as_full_state, discover_by_voters, read_report
 from redbroker.features.quorum.redis.in_sync_pipeline import InSyncPipeline
 from redbroker.features.quorum.redis.inspection import inspect_voters
 
 if TYPE_CHECKING:
-    from redbroker.engine.metadata.durability import Durability
-    from redbroker.engine.redis.storage import RedisStorage
-    from redbroker.settings.config import Settings
+    from redbroker.engine.health.findings import Finding
+    from redbroker.engine.redis.pipeline import Router
+    from redbroker.engine.redis.target import Target
+    from redbroker.engine.storage import Address, VotedState
 
 
-class Voters:
-    """Finds the masters, waits for the in-sync copies, and checks the servers."""
+class QuorumVoters:
+    """Implements the engine's `Voters`, which describes each method."""
 
-    discover = staticmethod(discover_by_voters)
-    read_report = staticmethod(read_report)
-    create_pipeline = InSyncPipeline
     config_names = QUORUM_CONFIGS
-    """The settings of Redis that `check_copy` needs."""
-    check_copy = staticmethod(check_copy)
-    inspect = staticmethod(inspect_voters)
+    discover = staticmethod(discover_by_voters)
 
-    @staticmethod
-    def follow_copies(storage: RedisStorage, settings: Settings, durability: Durability) -> Coroutine[Any, Any, None]:
-        """Return the work that keeps `durability` up to date with the voters' state, until it is cancelled."""
-        return InSyncCopies(storage, settings, durability).run()
+    def create_pipeline(self, router: Router, address: Address, copies_key: bytes) -> InSyncPipeline:
+        return InSyncPipeline(router, address, copies_key)
+
+    def check_copy(
+        self, server: str, info: Mapping[str, str], config: Mapping[str, str] | None, state: VotedState
+    ) -> list[Finding]:
+        return check_copy(server, info, config, as_full_state(state))
+
+    async def inspect(self, state: VotedState, target: Target) -> list[Finding]:
+        report = await read_report(as_full_state(state), target.seed_access, REPLICA_TIMEOUT_S)
+        return await inspect_voters(report, target)

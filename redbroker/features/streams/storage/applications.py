@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import parse_hash
+from redbroker.features.streams import LUA
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
@@ -50,7 +51,7 @@ class Applications:
             if after == before:
                 return
             args = (application_id, before or b"", after)
-            if await self._durability.write(self._storage, "swap_application", (self._key,), args):
+            if await self._durability.write(self._storage, "swap_application", (self._key,), args, folder=LUA):
                 return
         raise KafkaError(
             ErrorCode.REQUEST_TIMED_OUT, f"The application {application_id} is started too often at once. Retry later."

@@ -16,6 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import parse_hash
+from redbroker.features.streams import LUA
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
@@ -95,7 +96,7 @@ class StoredTask:
         self._durability = durability
         self._timeout_ms = timeout_ms
         self._slot = key_slot(keys.task)
-        self._commit_script = script("commit_task")
+        self._commit_script = script("commit_task", LUA)
         self._retry_delay = RetryDelay(f"The task {keys.stem.decode()} cannot commit")
         self.epoch = 0
         self.commit_number = 0  # of the last commit
@@ -109,7 +110,7 @@ class StoredTask:
         The change is on as many copies as acks=all requires.
         """
         keys = (self.keys.task, self.keys.outbox)
-        fields, outbox = await self._durability.write(self.storage, "take_task", keys, (owner, producer_id))
+        fields, outbox = await self._durability.write(self.storage, "take_task", keys, (owner, producer_id), folder=LUA)
         task = parse_hash(fields)
         self.epoch = int(task["epoch"])
         self.commit_number = int(task["commit"])
@@ -140,7 +141,7 @@ class StoredTask:
             replicas = self._durability.required_copies(topic=None, slot=self._slot) - 1
             try:
                 if check is not None and not is_checked:
-                    await self.storage.run(script("mark_task"), (self.keys.task,), (self.epoch, mark))
+                    await self.storage.run(script("mark_task", LUA), (self.keys.task,), (self.epoch, mark))
                     await check()
                     is_checked = True
                 result, acked = await self.storage.run_acked(

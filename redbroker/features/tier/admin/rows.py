@@ -14,6 +14,7 @@ from redbroker.features.tier.failures import load_url_and_failures
 from redbroker.features.tier.owner import EMPTY, Owner
 from redbroker.features.tier.stats import FAILURES
 from redbroker.features.tier.status import TierStatus, load_tier_status
+from redbroker.features.tier.tier import WorkerTier
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -124,7 +125,7 @@ async def check_bucket(
     With `read`, all objects are read and checked, too. With `fix`, workers copy missing objects again, and objects that
     are not needed are deleted. Raises `KafkaError` if the cluster has no bucket, or if the bucket is empty.
     """
-    bucket = await engine.tier.find_bucket()
+    bucket = await engine.part(WorkerTier).find_bucket()
     if bucket is None:
         raise KafkaError(ErrorCode.INVALID_CONFIG, "the cluster has no bucket; fix: set tier_url for all workers")
     owner = Owner(engine.storage, MetaKeys(engine.settings.key_prefix), bucket, engine.cluster_id)

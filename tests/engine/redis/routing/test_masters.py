@@ -8,7 +8,7 @@ from redbroker import RedBroker
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.discovery import ask_node
-from redbroker.engine.redis.routing import masters
+from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.engine.storage import parse_address
 from redbroker.settings.config import Settings
@@ -127,7 +127,7 @@ async def test_another_address_cannot_lead_a_process_away_from_its_data(monkeypa
         for own, other in [(single, cluster.nodes[0]), (cluster.nodes[0], single)]:
             async with opened(own.url) as storage:
                 other_address = parse_address(other.address)
-                monkeypatch.setattr(masters, "discover", lambda target, _: ask_node(other_address, target.access))  # noqa: B023
+                monkeypatch.setattr(storage.masters, "_find_masters", lambda _: ask_node(other_address, Access()))  # noqa: B023
                 await storage.masters.refresh()
                 assert list(storage.slots()) == [own.address]
 

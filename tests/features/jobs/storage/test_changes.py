@@ -17,6 +17,7 @@ from redbroker.engine.shares.shares import ShareLimits
 from redbroker.features.jobs.admin.queue_removal import delete_queue, empty_queue
 from redbroker.features.jobs.admin.queues import pause_queue, queue_snapshot
 from redbroker.features.jobs.storage.changes import QueueChanges
+from redbroker.features.jobs.storage.finished import FinishedJobs
 from redbroker.features.jobs.storage.keys import ResultKeys
 from redbroker.features.jobs.storage.listing import list_jobs
 from redbroker.features.jobs.storage.parts import JobParts
@@ -154,7 +155,7 @@ async def test_emptying_does_not_count_the_marker_of_deleted_jobs(mails: Mails) 
         await mails.send(value)
     await asyncio.sleep(1)
     await pause_queue(OverRedis(engine), "mails")
-    await engine.janitor.finished_jobs.delete(engine.topics.all()["mails"], 0, "mails", 1, int(time.time() * 1000))
+    await engine.part(FinishedJobs).delete(engine.topics.all()["mails"], 0, "mails", 1, int(time.time() * 1000))
     assert (await mails.snapshot())["partitions"][0]["end"] == 5
     assert await empty_queue(OverRedis(engine), "mails") == 1
 

@@ -45,6 +45,7 @@ from redbroker.console.history import History
 from redbroker.engine.metadata.configs import list_priority_topics
 from redbroker.features.jobs.admin import queues
 from redbroker.features.jobs.storage.changes import QueueChanges
+from redbroker.features.jobs.storage.finished import FinishedJobs
 from redbroker.features.jobs.storage.listing import list_jobs
 from redbroker.features.schemas.admin.schema_values import SchemaValues
 from redbroker.metrics.text import Text
@@ -238,7 +239,7 @@ class Machine(RuleBasedStateMachine):
             queue, keep_ms = self.engine.topics.configs.find_queue_retention(topic.name)
             for number in range(topic.partitions):
                 now_ms = int(self.model.now * 1000)
-                self.run(self.engine.janitor.finished_jobs.delete(topic, number, queue, keep_ms, now_ms))
+                self.run(self.engine.part(FinishedJobs).delete(topic, number, queue, keep_ms, now_ms))
         self.send([then])
 
     # --- the operator --------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from redbroker import Admin, DeliveryError, RedBroker
 from redbroker.client.types import Sent
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.scripts import script
+from redbroker.features import jobs
 from redbroker.features.jobs.app.queue import Queue
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.jobs.rules.records import TTL_MS
@@ -27,8 +28,8 @@ pytestmark = pytest.mark.slow
 
 
 APPEND = script("append").sha
-EARLY = script("register_appended").sha
-LATE = script("change_job").sha
+EARLY = script("register_appended", jobs.LUA).sha
+LATE = script("change_job", jobs.LUA).sha
 
 
 def build_key(job: SentJob) -> str:

@@ -15,6 +15,7 @@ from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.features.tier.admin.findings import check_tier
 from redbroker.features.tier.failures import share_failures
+from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from tests.features.tier.test_recovery import again, filled
 from tests.support.background import running
@@ -58,10 +59,10 @@ async def test_copies_that_are_late(engine: Engine) -> None:
 
 
 async def test_another_cluster_with_the_same_id_uses_the_bucket(engine: Engine) -> None:
-    assert engine.tier.owner and engine.tier.bucket
-    await engine.tier.owner.claim()
+    assert engine.part(WorkerTier).owner and engine.part(WorkerTier).bucket
+    await engine.part(WorkerTier).owner.claim()
     assert (await check_tier(engine))[1] == []
-    await engine.tier.bucket.put(f"owners/{engine.cluster_id}", b"1-another")
+    await engine.part(WorkerTier).bucket.put(f"owners/{engine.cluster_id}", b"1-another")
     _, [finding] = await check_tier(engine)
     assert (finding.level, finding.sentence.startswith("Another cluster with the id")) == ("risk", True)
     assert "redbroker tier recover" in finding.fix
@@ -77,11 +78,11 @@ async def test_errors_of_workers_until_they_are_old(engine: Engine) -> None:
 
 async def test_the_advice_to_recover_ends_with_the_recovery(engine: Engine, valkey: Server, tmp_path: Path) -> None:
     keys = MetaKeys(engine.settings.key_prefix)
-    assert engine.tier.owner
+    assert engine.part(WorkerTier).owner
     await filled(engine)
     valkey.flush()
-    await engine.tier.owner.check()
-    async with running(partial(share_failures, engine.storage, keys, engine.workers, engine.tier.stats)):
+    await engine.part(WorkerTier).owner.check()
+    async with running(partial(share_failures, engine.storage, keys, engine.workers, engine.part(WorkerTier).stats)):
         await until(lambda: valkey.command("HEXISTS", keys.tier, f"failure:{engine.workers.node_id}"))
     assert b"redbroker tier recover" in b"".join(valkey.command("HVALS", keys.tier))
     await again(valkey.url, f"file://{tmp_path}")
@@ -91,8 +92,8 @@ async def test_the_advice_to_recover_ends_with_the_recovery(engine: Engine, valk
 
 async def test_a_claim_hides_earlier_errors_but_not_later_ones(engine: Engine) -> None:
     key = MetaKeys(engine.settings.key_prefix).tier
-    assert engine.tier.owner
-    await engine.tier.owner.claim()
+    assert engine.part(WorkerTier).owner
+    await engine.part(WorkerTier).owner.claim()
     for later_s, shown in ((-10, []), (60, ["risk node 7: it is empty"])):
         failure = [int((time.time() + later_s) * 1000), "copy", "it is empty. fix: run `redbroker tier claim`"]
         await engine.storage.call(key, "HSET", key, "failure:7", orjson.dumps(failure))
