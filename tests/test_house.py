@@ -189,7 +189,8 @@ def test_the_rule_finds_each_way_to_use_a_private_name() -> None:
 ENDLESS_LOOPS = {
     "base/periodic.py": "keep_running",
     # An error stops the runner or the app: their supervisor gets it.
-    "app/handlers/runner.py": "_read_records _commit_regularly",
+    "app/handlers/committer.py": "run",
+    "app/handlers/reader.py": "run",
     "features/jobs/app/lending/deadlocks.py": "run",
     "features/jobs/app/limits/limiter.py": "run",
     "features/jobs/app/limits/parked_jobs.py": "run",

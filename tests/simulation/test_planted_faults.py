@@ -10,7 +10,7 @@ import pytest
 from tests.simulation.test_runs import ROOT, simulated
 
 RUNS = 48
-COPY = "send_copy(self._sender_of(record), topic, record, headers, self._name(record))"
+COPY = "send_copy(self._choose_sender(record), topic, record, headers, self.format_origin(record))"
 
 
 class Planted(NamedTuple):
@@ -48,7 +48,10 @@ FAULTS = {
         "[each for each in reversed(aborted) if batches and each.first_offset >= batches[0].base_offset]",
     ),
     "the SDK commits a failed record before its retry is stored": Planted(
-        "handlers", "app/handlers/call/processor.py", f"await {COPY}", f"__import__('asyncio').ensure_future({COPY})"
+        "handlers",
+        "app/handlers/call/failed_attempts.py",
+        f"await {COPY}",
+        f"__import__('asyncio').ensure_future({COPY})",
     ),
     "a member can acknowledge the job of another": Planted(
         "queues", "engine/lua/acknowledge.lua", "range_last < offset or range_owner ~= owner", "range_last < offset"

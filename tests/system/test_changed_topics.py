@@ -84,7 +84,7 @@ async def test_a_deleted_retry_topic_is_an_error_with_its_records(url: str, capl
 
     async with app, Admin(url) as admin:
         await orders.send("tea")
-        await until(lambda: instance_of(app).handlers[0].postponed)
+        await until(lambda: instance_of(app).handlers[0].pauses.postponed)
         await asyncio.sleep(SPREAD_S)  # until then, a client of several brokers does not believe a topic is gone
         await admin.delete_topic("orders.g.retry-1")
         await until(lambda: "the topic orders.g.retry-1 was deleted" in caplog.text, timeout_s=120)

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from redbroker import Aborted, Admin, Connection, Producer, RedBroker, Retry
-from redbroker.app.handlers.runner import SubscriptionRunner
+from redbroker.app.handlers.reader import RecordReader
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.producer.transactions import TransactionalSession
 from redbroker.client.remote.log import RemoteLog
@@ -386,16 +386,16 @@ async def test_the_commit_of_a_reset_keeps_the_counted_deliveries(
     topic = await orders(connection, b"deleted", b"kills its process")
     await connection.engine.offsets.commit("billing", [Commit("orders", 0, 0, metadata="open 1:2")])
     await connection.engine.log.trim([(topic, 0, 1)])
-    poll = SubscriptionRunner._poll
+    poll = RecordReader._poll
 
     async def is_reset_committed() -> bool:
         return await committed(connection, "billing") != {FIRST: 0}
 
-    async def poll_after_the_commit(runner: SubscriptionRunner) -> Any:
+    async def poll_after_the_commit(reader: RecordReader) -> Any:
         await until(is_reset_committed)
-        return await poll(runner)
+        return await poll(reader)
 
-    monkeypatch.setattr(SubscriptionRunner, "_poll", poll_after_the_commit)
+    monkeypatch.setattr(RecordReader, "_poll", poll_after_the_commit)
     async with billing(valkey.url, dlq="dead", delivery_limit=2):
         await asyncio.sleep(2)
     assert await read_all(connection, "dead") == ["kills its process"]

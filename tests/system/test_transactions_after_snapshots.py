@@ -381,7 +381,7 @@ async def test_a_commit_that_is_lost_at_a_revocation_does_not_fail_the_subscript
         runner = instance_of(app).handlers[0]
         snapshot.restore()
         runner.commits.partitions[FIRST].committed = UNCERTAIN  # as after a failed commit, so there is one to repeat
-        await runner.on_revoked([FIRST])
+        await runner.rebalances.on_revoked([FIRST])
     assert "the last commit has failed, so records may be handled again: FENCED_MEMBER_EPOCH" in caplog.text
 
 

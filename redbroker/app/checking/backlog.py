@@ -15,7 +15,7 @@ from redbroker.admin.records.payload import Payload
 from redbroker.admin.records.reader import Reader
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.progress import select_retry_topics_of
-from redbroker.app.handlers.call.processor import decode_with_type
+from redbroker.app.handlers.call.handler_functions import decode_with_type
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.config import ConsumerConfig

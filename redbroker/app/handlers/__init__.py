@@ -1,7 +1,7 @@
 """Runs the handlers of subscriptions.
 
-consumer ──► runner.py ──► order/ ──► call/ ──► ../calls/chain.py ──► the user's function
-                 └── every 0.2 s ──► commit/ ──► consumer
+consumer ──► reader.py ──► order/ ──► call/ ──► ../calls/chain.py ──► the user's function
+                 └── committer.py, every 0.2 s ──► commit/ ──► consumer
 
 Each folder imports only those below it:
 
@@ -12,9 +12,14 @@ order/    which record may start next, so that the records of a key stay in orde
 
 These files join them:
 
-runner.py                          reads the records of one subscription, and commits regularly
+runner.py                          builds the parts of one subscription, and starts and stops them
+reader.py                          polls the records, and knows how far each partition is done
+pauses.py                          pauses a partition that is full, or whose next retry is not due
 read_limits.py                     how far a partition is read past a record that waits
 due_times.py                       when the records of retry topics are due
+committer.py                       decides when to commit
+rebalances.py                      takes over partitions, and hands them on with a last commit
+health.py, due_steps.py            the state for `app.health()`, and the steps whose delay is a stall
 deleted_topics.py                  reports a topic that is deleted while it is read
 key_reporter.py, key_requests.py   show waiting keys to operators, and follow their requests
 

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -25,6 +25,9 @@ FAILED_TOO_LATE = (
     "The handler has ended, so it is too late for a record to fail. Fix: await each task before the handler returns."
 )
 
+Decoded = tuple[ConsumerRecord, ConsumerRecord]
+"""A record as it is stored, and the same record with the types of its topic."""
+
 
 class BatchRecord:
     """One attempt at one record of a batch: its key, headers and origin, and the means to fail only this record.
@@ -38,16 +41,16 @@ class BatchRecord:
                 await invoices.send(invoice_of(order), key=record.key)
     """
 
-    __slots__ = ("_group", "_stored", "_topic", "error", "has_ended", "record")
+    __slots__ = ("_group", "_has_call_ended", "_stored", "_topic", "error", "record")
 
     def __init__(self, record: ConsumerRecord, topic: str, group: str) -> None:
         self.record = record
         self._topic = topic
         self._group = group
-        self._stored = record  # `BatchProcessor` sets this to the undecoded record, which the inbox needs
+        self._stored = record  # `begin_records` replaces it by the undecoded record, which the inbox needs
         self.error: Exception | None = None
         """Why the record has failed, if it has."""
-        self.has_ended = False
+        self._has_call_ended = False
 
     @property
     def key(self) -> Any:
@@ -79,12 +82,16 @@ class BatchRecord:
         """
         if not isinstance(error, Exception):
             raise TypeError(f'error = {error!r} is wrong: it is an exception, as in fail(ValueError("no customer")).')
-        if self.has_ended:
+        if self._has_call_ended:
             raise RuntimeError(FAILED_TOO_LATE)
         with fork_scope():  # the handler goes on, and may name the user of the next record
             release_after_attempt(error, read_bound_variables())
         if self.error is None:
             self.error = error
+
+    def _fail_by_result(self, error: Exception) -> None:
+        """Fail this record after the handler has returned, because its result cannot be stored."""
+        self.error = error
 
     def __enter__(self) -> None:
         # Log lines and sends belong to this record until `__exit__`.
@@ -100,7 +107,7 @@ class BatchRecord:
         if block is not None and block.record is self:
             CURRENT_BLOCK.set(block.outer)
             block.log_fields.__exit__(error_type, error, trace)
-        if self.has_ended or not isinstance(error, Exception):
+        if self._has_call_ended or not isinstance(error, Exception):
             return False
         self.fail(error)
         if self._is_in_block_of_other_record():
@@ -125,6 +132,22 @@ class BatchRecord:
                 return True
             block = block.outer
         return False
+
+
+def begin_records(batch: Iterable[Decoded], topic: str, group: str) -> tuple[BatchRecord, ...]:
+    """Return the records for one call of a batch handler. Pass them to `end_records` when it has ended."""
+    records = []
+    for stored, decoded in batch:
+        record = BatchRecord(decoded, topic, group)
+        record._stored = stored
+        records.append(record)
+    return tuple(records)
+
+
+def end_records(records: Iterable[BatchRecord]) -> None:
+    """Note that the handler of these records has ended. A task that it has left behind can no longer fail them."""
+    for record in records:
+        record._has_call_ended = True
 
 
 def _get_task_or_thread() -> object:

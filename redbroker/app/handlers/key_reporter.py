@@ -5,7 +5,6 @@ import heapq
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import ReportRequest, catalog
@@ -32,7 +31,7 @@ from redbroker.engine.reports.key_requests import ANSWERS_SUFFIX, Answer, encode
 from redbroker.engine.reports.outage_reports import REFRESH_S
 
 if TYPE_CHECKING:
-    from redbroker.app.handlers.call.record_outages import RecordOutages
+    from redbroker.app.handlers.call.requested_records import RequestedRecords
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.engine.interface import ClientEngine
@@ -49,16 +48,15 @@ class KeyReporter:
         subscription: Subscription,
         consumer: Consumer,
         executor: Executor,
-        outages: RecordOutages,
-        give_up: Callable[[TopicPartition, int], bool],
+        requested_records: RequestedRecords,
     ) -> None:
         self._engine = engine
         self._group = subscription.group
         self._dlq = subscription.dlq
         self._consumer = consumer
         self._executor = executor
-        self._give_up = give_up
-        self._requests = KeyRequests(executor, outages, _find_cause)
+        self._requested_records = requested_records
+        self._requests = KeyRequests(executor, requested_records, _find_cause)
         self._stored_answers: dict[str, Answer] = {}
         self._is_due = asyncio.Event()
         self._lasting_keys: list[ReportedKey] = []  # of the last report
@@ -106,8 +104,10 @@ class KeyReporter:
         if not positions:
             return
         for position in positions:
-            topic, partition, offset = parse_position(position)
-            self._give_up(TopicPartition(topic, partition), offset)
+            topic, number, offset = parse_position(position)
+            partition = TopicPartition(topic, number)
+            if self._executor.run_soon(partition, offset):  # it runs once more, and is a dead letter if that fails
+                self._requested_records.give_up(partition, offset)
         await asyncio.sleep(GAP_S)  # a quick last attempt shows in this report already
 
     async def _store(self, member_id: str) -> None:

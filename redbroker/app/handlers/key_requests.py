@@ -11,7 +11,7 @@ from redbroker.engine.reports.key_requests import Answer
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.key_requests import RequestRow
-    from redbroker.app.handlers.call.record_outages import RecordOutages
+    from redbroker.app.handlers.call.requested_records import RequestedRecords
     from redbroker.app.handlers.order.backlog import Key
     from redbroker.app.handlers.order.executor import Executor
     from redbroker.app.handlers.order.partition_work import PartitionWork
@@ -48,9 +48,11 @@ class OpenRequest(NamedTuple):
 class KeyRequests:
     """Begins each request once. It ends for a partition that moves away, where the records begin anew."""
 
-    def __init__(self, executor: Executor, outages: RecordOutages, find_cause: Callable[[str], str]) -> None:
+    def __init__(
+        self, executor: Executor, requested_records: RequestedRecords, find_cause: Callable[[str], str]
+    ) -> None:
         self._executor = executor
-        self._outages = outages
+        self._requested_records = requested_records
         self._find_cause = find_cause
         self._begun_ids: deque[str] = deque(maxlen=BEGUN_IDS_MAX)
         self._open: dict[str, OpenRequest] = {}
@@ -80,7 +82,7 @@ class KeyRequests:
             if not request.keys:
                 del self._open[request_id]
         if not self._open:
-            self._outages.watched.clear()
+            self._requested_records.stop_watching()
         self.answers = dict(list(self.answers.items())[-ANSWERS_MAX:])
 
     async def _choose_keys(self, row: RequestRow, until_ms: int) -> list[ChosenKey]:
@@ -109,9 +111,9 @@ class KeyRequests:
             if wait is None:
                 continue
             partition = chosen.work.partition
-            self._outages.watched.setdefault((partition, wait.offset), "succeeded")
+            self._requested_records.watch(partition, wait.offset)
             if gives_up and not chosen.work.is_removed:
-                self._outages.given_up.setdefault(partition, set()).add(wait.offset)
+                self._requested_records.give_up(partition, wait.offset)
             started_keys.append(chosen._replace(wait=wait))
         self._executor.run_keys_soon((chosen.work, chosen.key) for chosen in started_keys)
         return started_keys
@@ -123,8 +125,9 @@ class KeyRequests:
             work = chosen.work
             wait = chosen.find_wait()
             if wait is None:
-                request.counts[self._outages.watched[work.partition, chosen.wait.offset]] += 1
-                self._outages.given_up.get(work.partition, set()).discard(chosen.wait.offset)
+                outcome = self._requested_records.get_outcome(work.partition, chosen.wait.offset)
+                request.counts[outcome] += 1
+                self._requested_records.end_giving_up(work.partition, chosen.wait.offset)
             elif wait is not chosen.wait and not request.gives_up:
                 request.counts["failed"] += 1
             elif work.is_removed and chosen.key not in work.backlog.running_keys:

@@ -294,6 +294,13 @@ class Subscription:
         """The names of the topic and of its retry topics."""
         return [self.topic.name, *self.retry_topics]
 
+    def is_other_group(self, group: str) -> bool:
+        """Return whether the group in a retry's headers is another one. A retry that names no group is one of this.
+
+        Two groups share a retry topic if its name is ambiguous. Each must leave the retries of the other alone.
+        """
+        return group not in ("", self.group)
+
     def has_work_in(self, name: str) -> bool:
         """Return whether `name` is a retry topic of this subscription, even one for more attempts than it has now."""
         return re.fullmatch(build_retry_pattern(self.topic.name, self.group), name) is not None

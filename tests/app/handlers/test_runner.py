@@ -10,7 +10,9 @@ import pytest
 from redbroker import Connection, Consumer
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
-from redbroker.app.handlers.runner import COMMIT_S, IN_FLIGHT, POLL_MS
+from redbroker.app.handlers.committer import COMMIT_S
+from redbroker.app.handlers.reader import POLL_MS
+from redbroker.app.handlers.runner import IN_FLIGHT
 from redbroker.app.retries import Retry
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
@@ -192,7 +194,7 @@ async def test_the_first_position_is_not_committed_again_after_a_revocation(conn
         await until(lambda: runner.consumer.polled_to(partition) == 0)
         await work.send("x")
         await until(lambda: seen)
-        await runner.on_revoked([partition])
+        await runner.rebalances.on_revoked([partition])
         await runner.commits.commit({})  # a regular one, while the consumer still has the partition
         assert await committed(connection, "g") == {partition: 1}
 
@@ -263,7 +265,7 @@ async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
 
     async with service() as app:
         await app.topics["work"].send("x")
-        await until(lambda: attempts == [1] and bool(instance_of(app).handlers[0].postponed))
+        await until(lambda: attempts == [1] and bool(instance_of(app).handlers[0].pauses.postponed))
     async with service():
         await until(lambda: len(attempts) == 2)
     assert attempts == [1, 2]
@@ -293,7 +295,7 @@ async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: S
         await until(lambda: app.health()["subscriptions"][0]["partitions"] == 5)
         await instance_of(app).handlers[0].consumer.position(TopicPartition("work", 0))
         await app.topics["work"].send("x")
-        await until(lambda: seen == [1, 2, 3] and instance_of(app).handlers[0].postponed)
+        await until(lambda: seen == [1, 2, 3] and instance_of(app).handlers[0].pauses.postponed)
     async with service(**options):
         await until(lambda: seen == [1, 2, 3, 4])
 
@@ -571,7 +573,7 @@ async def test_a_retry_does_not_wait_for_a_clock_that_was_set_back(
 
     async with app:
         await orders.send("a")
-        await until(lambda: instance_of(app).handlers[0].postponed or len(attempts) == 2)
+        await until(lambda: instance_of(app).handlers[0].pauses.postponed or len(attempts) == 2)
         now_ms = Clock.now_ms
         monkeypatch.setattr(Clock, "now_ms", lambda clock: now_ms(clock) - 800_000)
         await until(lambda: len(attempts) == 2)

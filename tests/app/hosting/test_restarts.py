@@ -193,7 +193,7 @@ async def test_a_waiting_retry_that_is_deleted_before_the_next_start_is_logged(
         raise ConnectionError
 
     async with app:
-        await until(lambda: instance_of(app).handlers[0].postponed)
+        await until(lambda: instance_of(app).handlers[0].pauses.postponed)
     retry_topic = connection.engine.topics.all()["orders.g.retry-1"]
     await connection.engine.log.trim([(retry_topic, 0, 1)])
     async with app:

@@ -14,6 +14,8 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from redbroker import Admin, RedBroker, TopicPartition
+from redbroker.app.handlers.committer import Committer
+from redbroker.app.handlers.reader import RecordReader
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -321,12 +323,12 @@ async def test_a_queue_whose_topic_is_deleted_is_stalled_until_it_is_back(
         await until(lambda: service.app.health()["progressing"], 60)
 
 
-@pytest.mark.parametrize("method", ["_commit_regularly", "_read_records"])
+@pytest.mark.parametrize("part", [Committer, RecordReader])
 @pytest.mark.parametrize("drain_is_cancelled", [False, True])
 async def test_a_subscription_whose_task_is_cancelled_has_failed_and_starts_again(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, method: str, drain_is_cancelled: bool
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, part: type, drain_is_cancelled: bool
 ) -> None:
-    async def end_cancelled(_: SubscriptionRunner) -> None:
+    async def end_cancelled(_: object) -> None:
         raise asyncio.CancelledError
 
     async def drain_and_end_cancelled(runner: SubscriptionRunner) -> None:
@@ -336,7 +338,7 @@ async def test_a_subscription_whose_task_is_cancelled_has_failed_and_starts_agai
     drain = SubscriptionRunner._drain
     service = Service(valkey.url, "handler")
     with monkeypatch.context() as patch:
-        patch.setattr(SubscriptionRunner, method, end_cancelled)
+        patch.setattr(part, "run", end_cancelled)
         if drain_is_cancelled:
             patch.setattr(SubscriptionRunner, "_drain", drain_and_end_cancelled)
         async with service.app:

@@ -14,7 +14,7 @@ import uvloop
 
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
-from redbroker.app.handlers import runner
+from redbroker.app.handlers import rebalances
 from redbroker.app.retries import Retry
 from redbroker.client.types import Sent
 from redbroker.features.jobs.app.queue import Queue
@@ -276,7 +276,7 @@ async def test_a_job_for_later_is_stored_once_if_the_commit_is_repeated(
     valkey: Server, fails: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process dies after the job is stored, and before the transaction is committed. The next attempt may fail."""
-    monkeypatch.setattr(runner, "LAST_COMMIT_MS", 100)
+    monkeypatch.setattr(rebalances, "LAST_COMMIT_MS", 100)
     app = RedBroker(valkey.url, session_timeout_ms=6_000)
     ids = list[str]()
     committing = asyncio.Event()

@@ -89,7 +89,7 @@ async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Ser
         for number in range(20):
             await app.topics["orders"].send(number, key=number)
         [runner] = instance_of(app).handlers
-        await until(lambda: len(handled) >= 4 and runner.executor.in_flight == 1 and not runner._polling)
+        await until(lambda: len(handled) >= 4 and runner.executor.in_flight == 1 and not runner.reader._is_polling)
         assert len(handled) < 10
         free.set()
         await until(lambda: len(handled) == 20)

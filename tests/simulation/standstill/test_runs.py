@@ -22,7 +22,7 @@ FAULTS = {
     "a stopped service is listed late": (5, Planted("unlisted", SYMPTOMS, "\nSTOPPED_S = 60.0", "\nSTOPPED_S = 600.0")),
     "a call that hangs is listed late": (
         13,
-        Planted("unlisted", "app/handlers/runner.py", "\nLONG_CALL_S = 60.0", "\nLONG_CALL_S = 300.0"),
+        Planted("unlisted", "app/handlers/due_steps.py", "\nLONG_CALL_S = 60.0", "\nLONG_CALL_S = 300.0"),
     ),
     "a service without work has stopped": (
         8,

@@ -1,9 +1,14 @@
 """One call of a handler, and what becomes of its records: done, a retry, or a dead letter.
 
-processor.py         handles one record
-batch_processor.py   handles a batch
-batch_parts.py       finds the records for which a batch handler raises
-batch_results.py     what a batch handler sends with `exactly_once`
-result_sender.py     sends what a handler returns to the topic `to`
-record_outages.py    which failure is an outage, and which records wait for its end
+record_processor.py   handles one record
+batch_processor.py    handles a batch
+processor.py          what both have in common
+handler_functions.py  the user's functions, and which one is for a record
+decoder.py            decodes a record; one that cannot be decoded, or has no handler, ends there
+failed_attempts.py    after a failure: the next attempt, a dead letter, or a stop
+requested_records.py  the records that an operator has asked to try now or to give up
+batch_parts.py        finds the records for which a batch handler raises
+batch_results.py      what a batch handler sends with `exactly_once`
+result_sender.py      sends what a handler returns to the topic `to`
+record_outages.py     which failure is an outage, and which records wait for its end
 """

@@ -31,10 +31,12 @@ class BatchParts:
         self._failed_call_count = 0
 
     def note_call(self, *, has_raised: bool) -> None:
+        """Count how many calls of the handler in a row have raised."""
         self._failed_call_count = self._failed_call_count + 1 if has_raised else 0
 
     @property
     def may_split(self) -> bool:
+        """Whether a failed part may be halved: fewer than `FAILED_CALLS_MAX` calls in a row have raised."""
         return self._failed_call_count < FAILED_CALLS_MAX
 
     def repeat(self, records: list[ConsumerRecord]) -> None:

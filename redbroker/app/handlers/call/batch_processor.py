@@ -13,7 +13,8 @@ import copy
 import itertools
 import logging
 from collections import defaultdict
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -22,12 +23,14 @@ from redbroker.app.calls.attempt_errors import find_bound_variables, release_aft
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.outage_watch import format_reason
 from redbroker.app.calls.sentry_scopes import fork_scope
-from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
+from redbroker.app.handlers.batch_context import BatchContext, BatchRecord, Decoded, begin_records, end_records
 from redbroker.app.handlers.call.batch_parts import BatchParts
 from redbroker.app.handlers.call.batch_results import BatchResults
-from redbroker.app.handlers.call.processor import RecordProcessor
+from redbroker.app.handlers.call.failed_attempts import FailedRecord
+from redbroker.app.handlers.call.processor import CallParts, Processor
 from redbroker.app.handlers.order.partition_work import NotDone
 from redbroker.app.sending.result_buffer import Source
+from redbroker.base.folded_log import Reminders
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.failure_headers import find_earlier_attempts
@@ -43,42 +46,74 @@ RETURNED_NONE = (
     " record."
 )
 
-Decoded = tuple[ConsumerRecord, ConsumerRecord]
-"""A record as it is stored, and with the types of its topic."""
+
+@dataclass(frozen=True, slots=True)
+class BatchAttempt:
+    """One attempt at a batch. It has several calls of the handler if the batch is split to find its bad records."""
+
+    span: Any
+    parts: BatchParts = field(default_factory=BatchParts)
+    """The records with which the handler must still be called."""
+    dead_letters: list[FailedRecord] = field(default_factory=list)
+    """The records that have failed for the last time. They are stored after the last call."""
 
 
-class FailedRecord(NamedTuple):
-    """A record of a batch as it is stored, the number of its attempt, and why that has failed."""
+class EndedCall(NamedTuple):
+    """One call of a batch handler, which has `returned` something or raised `error`."""
 
-    record: ConsumerRecord
-    attempt: int
-    error: Exception
+    records: tuple[BatchRecord, ...]
+    results: BatchResults | None
+    """What the handler has sent, with `exactly_once`."""
+    returned: Any
+    error: Exception | None
+    not_done: NotDone | None
+    """The records that an outage may have failed, if there are any. They run again, and use no attempt."""
+
+    @property
+    def outage_offsets(self) -> set[int]:
+        """The offsets of the records in `not_done`."""
+        return set() if self.not_done is None else self.not_done.offsets
 
 
-class BatchProcessor(RecordProcessor):
-    """Processes the batches of one subscription."""
+class BatchProcessor(Processor):
+    """Processes the batches of one subscription.
 
-    async def process_batch(self, records: list[ConsumerRecord]) -> None:
-        """Handle these records of one partition, and return when all are done. Raises if the subscription must stop."""
+    restart_call_timer  called before a task calls the handler once more, so that it does not count as stuck
+    """
+
+    def __init__(self, parts: CallParts, *, restart_call_timer: Callable[[], None]) -> None:
+        super().__init__(parts)
+        self._handler = parts.functions.first
+        self._restart_call_timer = restart_call_timer
+        self._reminders = Reminders(log)
+
+    async def process(self, records: list[ConsumerRecord]) -> None:
+        """Wait until these records of one partition may run, handle them, and return when all are done.
+
+        Raises `NotDone` if some must run again. Any other exception stops the subscription.
+        """
         first = records[0]
-        subscription = self._subscription
-        if len(records) == 1:  # `delivery_limit` applies only to a record that is alone
-            await self.process(first)
-            return
-        if self.key_guard.retry_keys or first.topic != subscription.topic.name:
-            await self.key_guard.wait_for_keys(records)
-        if subscription.topic.has_schemas:
-            await subscription.topic.load_schemas(records)
+        topic = self._subscription.topic
+        if self._key_guard.retry_keys or first.topic != topic.name:
+            await self._key_guard.wait_for_keys(records)
+        if topic.has_schemas:
+            await topic.load_schemas(records)
         await self._confirm_session()
         try:
-            await self._chain.run_attempt(self._deliver_marked, records, first, batch=records)
+            if len(records) > 1:
+                await self._chain.run_attempt(self._deliver_noted, records, first, batch=records)
+            elif self._commits.counts_delivery(TopicPartition(first.topic, first.partition), first.offset):
+                # `delivery_limit` applies only to a record that is alone.
+                await self._chain.run_attempt(self._deliver_counted, first, first)
+            else:
+                await self._chain.run_attempt(self._deliver, first, first)
         finally:
             if self._buffer is not None:
-                self._buffer.finished.set()
+                self._buffer.finished.set()  # wakes the task that commits
 
-    # --- inside --------------------------------------------------------------------------------------------------
+    # --- one attempt ---------------------------------------------------------------------------------------------
 
-    async def _deliver_marked(self, records: list[ConsumerRecord], span: Any) -> None:
+    async def _deliver_noted(self, records: list[ConsumerRecord], span: Any) -> None:
         """Call the handler with a batch. If the partition's previous member died, first commit where this batch ends.
 
         The batch may kill this process, too. The next member then finds its last offset in the metadata of the commit,
@@ -93,40 +128,40 @@ class BatchProcessor(RecordProcessor):
         await self._deliver_all([record], span)
 
     async def _deliver_all(self, records: list[ConsumerRecord], span: Any) -> None:
-        """Decode the records, and call the handler with those that can be decoded.
+        """Call the handler with the records that can be decoded, and again with parts of them as long as needed.
 
-        If an undecodable record must stop the subscription, it first becomes the beginning of a batch. So the records
-        before it are committed.
+        Raises `NotDone` with the records that are left: those that wait for an outage, and those from an undecodable
+        one on that must stop the subscription. That one then begins the next batch, so all before it are committed.
         """
         self._handler.check_threads()
-        batch, left_records = await self._decode_all(records, span)
-        parts = BatchParts()
-        dead_letters: list[FailedRecord] = []
+        batch, undecoded_records = await self._decode_all(records, span)
+        attempt = BatchAttempt(span)
         not_done = None
         try:
             if batch:
-                await self._call_handler(batch, parts, dead_letters, span)
-            while parts.remaining:
-                await self._call_again(parts.remaining.popleft(), parts, dead_letters, span)
+                await self._handle_part(batch, attempt)
+            while attempt.parts.remaining:
+                await self._handle_next_part(attempt)
         except NotDone as raised:
             not_done = raised
         # Only now, so that they keep their order, and a batch that is cancelled meanwhile does not store them twice.
-        if dead_letters:
-            await self._retry_all(sorted(dead_letters, key=lambda failure: failure.record.offset))
+        if attempt.dead_letters:
+            await self._retry_all(sorted(attempt.dead_letters, key=lambda failure: failure.record.offset))
         if not_done is not None:
-            raise NotDone(not_done.failures, [*not_done.others, *itertools.chain(*parts.remaining), *left_records])
-        if left_records:
-            raise NotDone([], left_records)
+            uncalled_records = itertools.chain(*attempt.parts.remaining)
+            raise NotDone(not_done.failures, [*not_done.others, *uncalled_records, *undecoded_records])
+        if undecoded_records:
+            raise NotDone([], undecoded_records)
 
     async def _decode_all(self, records: list[ConsumerRecord], span: Any) -> tuple[list[Decoded], list[ConsumerRecord]]:
-        """Return the records for the handler, and those from an undecodable one on that must stop the subscription.
+        """Decode records until one must stop the subscription. Return those for the handler, and the undecoded rest.
 
-        Raises the error of that record if it is the first.
+        If that is the first record, raise its error. Records that are done without a handler are in neither list.
         """
         batch: list[Decoded] = []
         for index, record in enumerate(records):
             try:
-                handler_and_record = await self._decode(record, span)
+                handler_and_record = await self._decoder.decode(record, span)
             except Exception:
                 if index == 0:
                     raise
@@ -136,150 +171,156 @@ class BatchProcessor(RecordProcessor):
                 batch.append((record, decoded))
         return batch, []
 
-    async def _call_again(
-        self, records: list[ConsumerRecord], parts: BatchParts, dead_letters: list[FailedRecord], span: Any
-    ) -> None:
-        """Call the handler with a part of a batch. Its values are decoded anew, because a call may change them."""
+    async def _handle_next_part(self, attempt: BatchAttempt) -> None:
+        """Take the next part of a split batch, and handle it. It is decoded anew, because a call may change values."""
+        records = attempt.parts.remaining.popleft()
         await self._confirm_session()
         self._restart_call_timer()
-        batch, left_records = await self._decode_all(records, span)
-        parts.repeat(left_records)
+        batch, undecoded_records = await self._decode_all(records, attempt.span)
+        attempt.parts.repeat(undecoded_records)
         if batch:
             fields = LogFields(describe_record, records[0], self._subscription.topic.name, self._subscription.group)
             fields.after_set_ids = read_after_set_ids(records)
             with fields:
-                await self._call_handler(batch, parts, dead_letters, span)
+                await self._handle_part(batch, attempt)
 
-    async def _call_handler(
-        self, batch: list[Decoded], parts: BatchParts, dead_letters: list[FailedRecord], span: Any
-    ) -> None:
+    # --- one call ------------------------------------------------------------------------------------------------
+
+    async def _handle_part(self, batch: list[Decoded], attempt: BatchAttempt) -> None:
         """Call the handler once, send its results, and retry the records that have failed.
 
-        Add the records that need another call to `parts`, and those that have failed for good to `dead_letters`.
-        Raises `NotDone` if an outage may have failed some.
+        Add the records that need another call to `attempt.parts`, and those that have failed for the last time to
+        `attempt.dead_letters`. Raises `NotDone` if an outage may have failed some.
         """
-        topic = self._subscription.topic.name
+        call = await self._call_handler(batch)
+        attempt.parts.note_call(has_raised=call.error is not None)
+        batch_error = call.error
+        split_records = []
+        if batch_error is None:
+            batch_error = await self._try_to_send_results(call)
+        elif attempt.parts.may_split:
+            split_records = self._choose_records_to_split(call, batch_error)
+            attempt.parts.split(split_records)
+
+        # A failure uses an attempt, unless its record runs again anyway: in a half of the batch, or after an outage.
+        failures = _collect_failures(call.records, batch_error)
+        split_offsets = {record.offset for record in split_records}
+        repeated_offsets = split_offsets | call.outage_offsets
+        counted_failures = [failure for failure in failures if failure.record.offset not in repeated_offsets]
+        await self._retry_or_collect(counted_failures, attempt.dead_letters)
+        if failures:
+            record_error(attempt.span, failures[0].error)
+
+        if call.not_done is None:
+            if batch_error is None:
+                self._keep_successes(call, failures, attempt.parts)
+            elif split_records:
+                log.info(SPLIT, self._handler.name, len(batch), format_reason(batch_error))
+            return
+        if call.results is None:
+            self._count_handled(call.records, failures)
+            raise call.not_done
+        # With `exactly_once`, the successful records run again, too, so that all results are stored in their order.
+        passed_on_offsets = split_offsets | {failure.record.offset for failure in counted_failures}
+        repeated_records = [stored for stored, _ in batch if stored.offset not in passed_on_offsets]
+        raise NotDone(call.not_done.failures, repeated_records)
+
+    async def _call_handler(self, batch: list[Decoded]) -> EndedCall:
+        """Call the handler once, catch its exception, and find out which records an outage may have failed."""
         group = self._subscription.group
-        records = tuple(BatchRecord(decoded, topic, group) for _, decoded in batch)
-        for record, (stored, _) in zip(records, batch, strict=True):
-            record._stored = stored
+        records = begin_records(batch, self._subscription.topic.name, group)
         results = None if self._buffer is None else BatchResults(self._sender, self._buffer, records)
         sender = results or self._sender
         context = BatchContext(records, group, sender.send, self._sender.app)
         values = [decoded.value for _, decoded in batch]
-        result_topic = self._subscription.options["to"]
         returned = None
         batch_error = None
-        call = self.outages.begin_call(self._handler)
-        earlier_skips = self._counts.inbox_skipped
+        call = self._outages.begin_call(self._handler)
+        earlier_inbox_skips = self._counts.inbox_skipped
         try:
             with fork_scope():  # an attempt has several calls if its batch is split
                 returned = await self._handler.run(values, context, results)
         except Exception as error:
             batch_error = error
         finally:
-            for record in records:
-                record.has_ended = True
+            end_records(records)
             if results is not None:
                 results.close()
-        has_skipped = self._counts.inbox_skipped != earlier_skips
-        not_done = await self.outages.judge_batch(self._handler, records, call, batch_error, has_skipped=has_skipped)
-        left_offsets = set() if not_done is None else not_done.offsets
-        parts.note_call(has_raised=batch_error is not None)
-        suspects = []
-        if batch_error is not None and parts.may_split:
-            suspects = self._list_suspects(records, batch_error, left_offsets)
-            parts.split(suspects)
-        if result_topic is not None and batch_error is None:
-            try:
-                await self._send_results(result_topic, records, returned, results)
-            except Exception as error:
-                batch_error = error
-        suspect_offsets = {record.offset for record in suspects}
-        failures = _collect_failures(records, batch_error)
-        left_offsets |= suspect_offsets
-        counted_failures = [failure for failure in failures if failure.record.offset not in left_offsets]
-        await self._retry_or_collect(counted_failures, dead_letters)
-        if failures:
-            record_error(span, failures[0].error)
-        if not_done is not None:
-            if results is None:
-                self._count_handled(records, failures)
-            else:  # discard all results, so that they are stored in the order of their records
-                passed_offsets = suspect_offsets | {failure.record.offset for failure in counted_failures}
-                not_done.others = [stored for stored, _ in batch if stored.offset not in passed_offsets]
-            raise not_done
-        if batch_error is not None:
-            if suspects:
-                log.info(SPLIT, self._handler.name, len(batch), format_reason(batch_error))
-            return
+        has_skipped = self._counts.inbox_skipped != earlier_inbox_skips
+        not_done = await self._outages.judge_batch(self._handler, records, call, batch_error, has_skipped=has_skipped)
+        return EndedCall(records, results, returned, batch_error, not_done)
+
+    def _keep_successes(self, call: EndedCall, failures: Sequence[FailedRecord], parts: BatchParts) -> None:
+        """Count the records of a call that have not failed. With `exactly_once`, give their results to the buffer.
+
+        What the handler has sent outside of `with record:` may stem from a failed record. If there are such sends and
+        failures, drop all results instead, and let the next call have the records that have not failed.
+        """
+        results = call.results
         if results is not None:
-            # `results.records` were sent outside of `with record:`, so they may stem from a failed record. Discard all
-            # results, and repeat the call with the other records.
-            if failures and results.records:
-                parts.repeat([record._stored for record in records if record.error is None])
+            if failures and results.has_sends_outside_blocks:
+                parts.repeat([record._stored for record in call.records if record.error is None])
                 return
-            results.move_to_buffer(Source([stored for stored, _ in batch], partial(self._fail_rejected_of, results)))
-        self._count_handled(records, failures)
+            stored_records = [record._stored for record in call.records]
+            results.move_to_buffer(Source(stored_records, partial(self._fail_rejected, results)))
+        self._count_handled(call.records, failures)
 
     def _count_handled(self, records: Sequence[BatchRecord], failures: Sequence[FailedRecord]) -> None:
-        """Count the records of a call that are not among its failures."""
+        """Count the successful records of a call, and take their earlier failures off the list of problems."""
         count = len(records) - len(failures)
-        function = self._names[self._handler]
+        function = self._functions.names[self._handler]
         self._counts.handled += count
-        self._failures.success_counts[function] += count
-        if not self._failures.has_any:
+        self._problems.success_counts[function] += count
+        if not self._problems.has_any:
             return
         failed_offsets = {failure.record.offset for failure in failures}
         for record in records:
             if record._stored.offset not in failed_offsets:
                 origin = find_earlier_attempts(record._stored, self._subscription.topic.name)
-                self._failures.forget(function, (origin.partition, origin.offset))
+                self._problems.forget(function, (origin.partition, origin.offset))
 
-    def _list_suspects(
-        self, records: tuple[BatchRecord, ...], error: Exception, excused_offsets: set[int]
-    ) -> list[ConsumerRecord]:
-        """Return the records that the handler's error would make dead letters, although another may be its cause."""
+    def _choose_records_to_split(self, call: EndedCall, error: Exception) -> list[ConsumerRecord]:
+        """Return the records that the handler's `error` would make dead letters, although another may be its cause.
+
+        The handler is then called with halves of them, to find those that fail.
+        """
         # A timeout does not undo the work, which may go on in a thread or in the database. So further calls would do it
         # a second time. Only a program that retries has accepted that, and none should hang in ever more threads.
         is_timeout = isinstance(error, TimeoutError)
-        if len(records) == 1 or (is_timeout and self._chain.threads.late_call_count > 0):
+        if len(call.records) == 1 or (is_timeout and self._chain.threads.late_call_count > 0):
             return []
-        suspects = []
-        for record in records:
+        outage_offsets = call.outage_offsets
+        chosen = []
+        for record in call.records:
             if is_timeout and record.attempt == 1:
                 continue
-            is_judged = record.error is not None or record._stored.offset in excused_offsets
-            if not is_judged and self._is_dead_letter(FailedRecord(record._stored, record.attempt, error)):
-                suspects.append(record._stored)
-        return suspects
+            if record.error is not None or record._stored.offset in outage_offsets:  # its own failure is known
+                continue
+            if self._becomes_dead_letter(FailedRecord(record._stored, record.attempt, error)):
+                chosen.append(record._stored)
+        return chosen
 
-    def _is_dead_letter(self, failure: FailedRecord) -> bool:
-        return self._subscription.dlq is not None and not self._has_next_attempt(*failure)
+    # --- results -------------------------------------------------------------------------------------------------
 
-    async def _retry_or_collect(self, failures: list[FailedRecord], dead_letters: list[FailedRecord]) -> None:
-        """Add the failed records that become dead letters to `dead_letters`, and retry the others."""
-        retries = []
-        for failure in failures:
-            if self._is_dead_letter(failure):
-                dead_letters.append(failure)
-            else:
-                retries.append(failure)
-        if retries:
-            await self._retry_all(retries)
+    async def _try_to_send_results(self, call: EndedCall) -> Exception | None:
+        """Send what the handler has returned, if the option `to` is set. Return an error that fails the whole batch."""
+        topic = self._subscription.options["to"]
+        if topic is None:
+            return None
+        try:
+            await self._send_results(topic, call)
+        except Exception as error:
+            return error
+        return None
 
-    async def _fail_rejected_of(self, results: BatchResults, rejected: RejectedRecords) -> None:
-        """Retry those records of a batch that was done whose results a broker has rejected."""
-        if failures := _collect_failures(results.withdraw(rejected), batch_error=None):
-            await self._retry_all(failures)
-
-    async def _send_results(
-        self, topic: str, records: tuple[BatchRecord, ...], returned: Any, results: BatchResults | None
-    ) -> None:
+    async def _send_results(self, topic: str, call: EndedCall) -> None:
         """Send each value that the handler has returned to `topic`, with the key of its record.
 
         If one is rejected, only its record fails. Raises TypeError unless there is one value for each record.
         """
+        records = call.records
+        returned = call.returned
+        results = call.results
         if returned is None:
             if any(record.error is None for record in records):
                 self._reminders.warn(RETURNED_NONE, self._handler.name, topic)
@@ -296,7 +337,7 @@ class BatchProcessor(RecordProcessor):
                 sender = self._sender if results is None else results.results_of(record)
                 await sender.send(topic, value, key=record.key)
             except Exception as error:
-                record.error = error
+                record._fail_by_result(error)
 
         await self._confirm_session()
         pairs = zip(records, returned, strict=True)
@@ -304,29 +345,62 @@ class BatchProcessor(RecordProcessor):
             send(record, value) for record, value in pairs if value is not None and record.error is None
         )
 
+    async def _fail_rejected(self, results: BatchResults, rejected: RejectedRecords) -> None:
+        """Fail records after their handler has returned, because the broker has rejected one of their `results`.
+
+        The buffer of `exactly_once` calls this during a transaction.
+        """
+        if failures := _collect_failures(results.withdraw(rejected), batch_error=None):
+            await self._retry_all(failures)
+
+    # --- failures ------------------------------------------------------------------------------------------------
+
+    def _becomes_dead_letter(self, failure: FailedRecord) -> bool:
+        """Return whether a failed record has no further attempt, and there is a dead-letter topic for it."""
+        return self._subscription.dlq is not None and not self._failed_attempts.has_next_attempt(failure)
+
+    async def _retry_or_collect(self, failures: list[FailedRecord], dead_letters: list[FailedRecord]) -> None:
+        """Add the failed records that become dead letters to `dead_letters`, and retry the others."""
+        retries = []
+        for failure in failures:
+            if self._becomes_dead_letter(failure):
+                dead_letters.append(failure)
+            else:
+                retries.append(failure)
+        if retries:
+            await self._retry_all(retries)
+
     async def _retry_all(self, failures: list[FailedRecord]) -> None:
         """Send each failed record to its retry or dead-letter topic. Raises the error of one that has neither."""
+        subscription = self._subscription
+        logged_counts = _count_shared_errors(failures)
 
-        # The exception of a whole batch gets one log line for each number of an attempt.
-        sharing_offsets = defaultdict[tuple[int, int], list[int]](list)
-        for record, attempt, error in failures:
-            sharing_offsets[id(error), attempt].append(record.offset)
-        logged_counts = {offsets[0]: len(offsets) for offsets in sharing_offsets.values()}
-
-        async def retry(record: ConsumerRecord, attempt: int, error: Exception) -> None:
-            with LogFields(describe_record, record, self._subscription.topic.name, self._subscription.group):
-                await self._retry(record, attempt, error, logged_count=logged_counts.get(record.offset, 0))
+        async def retry(failure: FailedRecord) -> None:
+            logged_count = logged_counts.get(failure.record.offset, 0)
+            with LogFields(describe_record, failure.record, subscription.topic.name, subscription.group):
+                await self._failed_attempts.retry_or_give_up(failure, logged_count=logged_count)
 
         await self._confirm_session()
-        if self._subscription.dlq is None:
+        if subscription.dlq is None:
             # Without a dead-letter topic, `retry` raises for a record that has no attempt left, which stops the app.
             # Let it raise before any retry is stored. Otherwise each restart would store those retries again.
-            for record, attempt, error in failures:
-                if not self._subscription.options["retry"].again(attempt, error):
-                    await retry(record, attempt, error)
+            for failure in failures:
+                if not subscription.options["retry"].again(failure.attempt, failure.error):
+                    await retry(failure)
         first, *others = failures
         others = [failure._replace(error=_copy_error(failure.error)) for failure in others]
-        await _send_concurrently(itertools.starmap(retry, [first, *others]))
+        await _send_concurrently(map(retry, [first, *others]))
+
+
+def _count_shared_errors(failures: Iterable[FailedRecord]) -> dict[int, int]:
+    """Group failures by exception and attempt, and return the size of each group under the offset of its first record.
+
+    Only that record is logged. So the exception of a whole batch gets one line, and not one for each record.
+    """
+    offsets_by_group = defaultdict[tuple[int, int], list[int]](list)
+    for record, attempt, error in failures:
+        offsets_by_group[id(error), attempt].append(record.offset)
+    return {offsets[0]: len(offsets) for offsets in offsets_by_group.values()}
 
 
 def _collect_failures(records: Iterable[BatchRecord], batch_error: Exception | None) -> list[FailedRecord]:

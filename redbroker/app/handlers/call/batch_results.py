@@ -35,6 +35,11 @@ class BatchResults(Results):
         self._batch = batch
         self._results_by_record: dict[BatchRecord, Results | None] = dict.fromkeys(batch)
 
+    @property
+    def has_sends_outside_blocks(self) -> bool:
+        """Whether the handler has sent something outside of `with record:`, which may stem from any record."""
+        return bool(self.records)
+
     def results_of(self, record: BatchRecord) -> Results:
         """Return the collected sends of one record of the batch. They are created on first use.
 
@@ -96,22 +101,32 @@ class BatchResults(Results):
         buffered.keep_source(source)
 
     def withdraw(self, rejected: RejectedRecords) -> list[BatchRecord]:
-        """Take the results of records out of the buffer again if one was rejected. Fail these records, and return them.
+        """Fail the records with a result that the broker has rejected, remove their results, and return them.
 
-        If the batch has results of its own, all records fail, because those may stem from any of them.
+        Sends outside of `with record:` may stem from any record. If there are some, one rejection fails all records.
         """
-        errors = {}
-        for record, results in self._results_by_record.items():
-            if results is not None and (error := results.find_error(rejected)):
-                errors[record] = error
+        errors = self._find_errors(rejected)
         withdrawn: list[Results] = []
         batch_error = rejected.find_error(self.records) or next(iter(errors.values()), None)
-        if self.records and batch_error is not None:
+        if self.has_sends_outside_blocks and batch_error is not None:
             errors = {record: errors.get(record, batch_error) for record in self._batch if record.error is None}
             withdrawn.append(self)
         for record, error in errors.items():
-            record.error = error
+            record._fail_by_result(error)
             withdrawn.append(self.results_of(record))
+        self._remove_from_buffer(withdrawn)
+        return list(errors)
+
+    def _find_errors(self, rejected: RejectedRecords) -> dict[BatchRecord, Exception]:
+        """Return the broker's error for each record whose `with` block has sent something that was rejected."""
+        errors: dict[BatchRecord, Exception] = {}
+        for record, results in self._results_by_record.items():
+            if results is not None and (error := results.find_error(rejected)):
+                errors[record] = error
+        return errors
+
+    def _remove_from_buffer(self, withdrawn: list[Results]) -> None:
+        """Undo `move_to_buffer` for these results. They are found by identity, because two sends can be equal."""
         withdrawn_ids: set[int] = set()
         for results in withdrawn:
             withdrawn_ids.update(map(id, results.records), map(id, results.jobs), map(id, results.statuses))
@@ -119,7 +134,6 @@ class BatchResults(Results):
         buffered.records = [result for result in buffered.records if id(result) not in withdrawn_ids]
         buffered.jobs = [job for job in buffered.jobs if id(job) not in withdrawn_ids]
         buffered.statuses = [status for status in buffered.statuses if id(status) not in withdrawn_ids]
-        return list(errors)
 
     def _results_of_current_block(self) -> Results | None:
         """Return the results of the record whose `with` runs, or None. Raises RuntimeError if the handler has ended."""

@@ -16,8 +16,7 @@ from redbroker.admin.reports.problem_rows import Problem
 from redbroker.admin.reports.problems import failure_shares
 from redbroker.admin.reports.service_facts import GroupFacts, ServiceFacts
 from redbroker.admin.reports.services import build_service_map, load_service_map
-from redbroker.app.handlers import read_limits
-from redbroker.app.handlers import runner as handler_runner
+from redbroker.app.handlers import due_steps, read_limits
 from redbroker.base import troubles
 from redbroker.base.troubles import Owner, Trouble
 from redbroker.cli.services_view import describe_link
@@ -470,8 +469,8 @@ async def test_an_outage_stays_critical_if_a_few_calls_do_not_need_the_server(ap
 async def test_a_long_call_needs_no_person_until_it_is_stuck(
     app: RedBroker, valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(handler_runner, "LONG_CALL_S", 0.5)
-    monkeypatch.setattr(handler_runner, "STALLED_S", 0.5)
+    monkeypatch.setattr(due_steps, "LONG_CALL_S", 0.5)
+    monkeypatch.setattr(due_steps, "STALLED_S", 0.5)
     videos = app.topic("videos", value=str, partitions=1)
 
     @videos.subscribe(group="encoder", stuck_after_s=6, drain_s=0)

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from redbroker import Connection, KafkaError, RedBroker, Retry
-from redbroker.app.handlers import runner
+from redbroker.app.handlers import committer
 from redbroker.app.handlers.call import result_sender
 from redbroker.client.producer import partition_queue
 from tests.support.reading import committed, orders, reader, values
@@ -69,7 +69,7 @@ async def test_no_record_begins_after_one_whose_result_is_rejected(valkey: Serve
 async def test_results_are_gathered_until_a_handler_waits_or_the_time_is_over(
     valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, exactly_once: bool, gather_s: float
 ) -> None:
-    monkeypatch.setattr(runner if exactly_once else partition_queue, "GATHER_S", gather_s)
+    monkeypatch.setattr(committer if exactly_once else partition_queue, "GATHER_S", gather_s)
     monkeypatch.setattr(result_sender, "AHEAD_S", 600)
     appends = []
     read = asyncio.Event()

@@ -31,7 +31,9 @@ async def test_unread_retries_are_a_warning_only_for_a_group_of_the_service(
 
     async with service("old/name") as app:
         await app.send("work", "x")
-        await until(lambda: instance_of(app).handlers[0].counts.retried == 1 and instance_of(app).handlers[0].postponed)
+        await until(
+            lambda: instance_of(app).handlers[0].counts.retried == 1 and instance_of(app).handlers[0].pauses.postponed
+        )
     line = "Group 'old/name' has 1 waiting retry record of work, and no member reads that topic."
 
     def list_levels() -> list[int]:

@@ -1,0 +1,147 @@
+"""Decodes a record for its handler, and deals with those that cannot be decoded, or whose type has no handler."""
+
+import logging
+from functools import lru_cache
+from typing import Any
+
+from redbroker.app.calls.chain import Chain
+from redbroker.app.calls.handler import Handler
+from redbroker.app.handlers.call.failed_attempts import FailedAttempts, FailedRecord
+from redbroker.app.handlers.call.handler_functions import HandlerFunctions, decode_with_type
+from redbroker.app.handlers.commit.skipped_events import SkippedEvents
+from redbroker.app.handlers.event_group import EventGroup
+from redbroker.app.handlers.order.partition_work import NotDone
+from redbroker.app.handlers.subscription import Subscription
+from redbroker.app.values.value_types import format_type
+from redbroker.base.command_lines import format_command
+from redbroker.base.folded_log import Reminders
+from redbroker.client.errors import BrokenBatchError
+from redbroker.client.failure_headers import (
+    find_earlier_attempts,
+    parse_history,
+)
+from redbroker.client.tracing import record_error
+from redbroker.client.types import ConsumerRecord
+from redbroker.engine.rules.skipped_events import format_resend_command
+
+log = logging.getLogger(__name__)
+
+LOGGED_TYPES_MAX = 100
+"""Further types without a handler are not logged, because records can name any number of types."""
+
+
+class RecordDecoder:
+    """Decodes the records of one subscription."""
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        *,
+        functions: HandlerFunctions,
+        chain: Chain,
+        failed_attempts: FailedAttempts,
+        skipped_events: SkippedEvents,
+    ) -> None:
+        self._subscription = subscription
+        self._handlers = functions.by_type
+        self._chain = chain
+        self._failed_attempts = failed_attempts
+        self._skipped_events = skipped_events
+        self._logged_types: set[str] = set()
+        self._reminders = Reminders(log)
+
+    async def decode(self, record: ConsumerRecord, span: Any) -> tuple[Handler, ConsumerRecord] | None:
+        """Return the handler for a record, and the record with the types of its topic.
+
+        Return None if the record is done without a handler: it is undecodable and was skipped or made a dead letter,
+        it is a retry of another group, or its type has no handler. With `undecodable="raise"`, raise instead.
+        Raises `NotDone` if an undecodable record must wait for its next attempt.
+        """
+        topic = self._subscription.topic
+        if isinstance(record.value, BrokenBatchError):
+            await self._handle_undecodable(record._replace(value=record.value.batch), record.value)
+            return None
+        if record.topic != topic.name and self._subscription.is_other_group(parse_history(record).group):
+            return None
+        try:
+            event_type, decoded = decode_with_type(self._subscription, record)
+        except Exception as error:
+            if self._subscription.retries_undecodable:
+                await self._retry_undecodable(record, error)
+            else:
+                await self._handle_undecodable(record, error)
+            record_error(span, error)
+            return None
+        if event_type in self._handlers:
+            return self._handlers[event_type], decoded
+        self._skip_unhandled(event_type, record)
+        return None
+
+    async def _retry_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
+        """Treat a record that cannot be decoded as one whose handler has failed. Raises `NotDone` if it must wait."""
+        attempt = find_earlier_attempts(record, self._subscription.topic.name).attempts + 1
+        failure = await self._failed_attempts.retry_or_give_up(FailedRecord(record, attempt, error))
+        if failure is not None:
+            raise NotDone([failure]) from None
+
+    async def _handle_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
+        """Do what the option `undecodable` says: raise the error, make the record a dead letter, or skip it."""
+        policy = self._subscription.undecodable_policy
+        if policy == "raise":
+            error.add_note("To skip such records or send them to a dead-letter topic, set subscribe(undecodable=...).")
+            raise error
+        error.__traceback__ = None  # it contains none of the user's code
+        self._chain.note_failure(record, error)
+        if policy == "dead-letter":
+            await self._failed_attempts.send_to_dlq(record, error)
+        else:
+            self._chain.counts.skipped += 1
+            self._skipped_events.note_undecodable(record)
+            name = self._failed_attempts.format_origin(record)
+            exc_info = self._chain.tracebacks.share(error, name)
+            log.error("%s cannot be decoded and is skipped: %s", name, error, exc_info=exc_info)
+
+    def _skip_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
+        """Count an event whose type has no handler, and note it in the next commit, so that it can be resent later.
+
+        `event_type` is a string if the record names a type that the topic does not declare.
+        """
+        subscription = self._subscription
+        assert isinstance(subscription.handler, EventGroup)
+        self._chain.counts.unhandled += 1
+        type_name = subscription.handler._types.read_stored_name(event_type, record)
+        is_undeclared = isinstance(event_type, str)
+        is_retry = record.topic != subscription.topic.name
+        if not is_retry:  # commits note only the events of the topic itself
+            self._skipped_events.note(record, type_name)
+        if len(self._logged_types) < LOGGED_TYPES_MAX:
+            self._logged_types.add(type_name)
+        if type_name not in self._logged_types:
+            return
+        if is_retry:
+            advice = self._advise_rerun(record)
+        else:
+            advice = _advise_resending(subscription.group, type_name, is_declared=not is_undeclared)
+        self._reminders.add(  # it logs the first event of a type at once, and later ones with their number
+            (type_name, is_retry),
+            logging.WARNING if is_undeclared or is_retry else logging.INFO,
+            "Group %r has no handler for the type %s of %s, and skips such events. Once it has one, %s",
+            subscription.group,
+            repr(event_type[:100]) if is_undeclared else format_type(event_type),
+            self._failed_attempts.format_origin(record),
+            advice,
+        )
+
+    def _advise_rerun(self, record: ConsumerRecord) -> str:
+        """Return the end of a log line, with the command that gives the group a skipped retry again."""
+        original = find_earlier_attempts(record, self._subscription.topic.name)
+        position = f"{original.partition}:{original.offset}"
+        command = format_command("group rerun", self._subscription.group, original.topic, position)
+        return f"give it this retry: {command}"
+
+
+@lru_cache(maxsize=1_000)  # a group may skip most of its records
+def _advise_resending(group: str, type_name: str, *, is_declared: bool) -> str:
+    """Return the end of a log line, with the command that gives a group the skipped events of a type."""
+    command = format_resend_command(group, [type_name] if is_declared else [])
+    return f"give it the skipped events: {command}"

@@ -1,0 +1,245 @@
+"""Decides what becomes of a record whose attempt has failed, and carries that out.
+
+    it has another attempt ──► with `keep_order`, it waits in its place; otherwise a copy goes to a retry topic
+    it has none ──► a copy goes to the dead-letter topic; without one, its error stops the subscription
+
+A failure that an outage explains uses no attempt, and does not come here: see `record_outages.py`.
+"""
+
+import logging
+from typing import NamedTuple
+
+from redbroker.app.calls.chain import Chain
+from redbroker.app.calls.error_context import ErrorLog
+from redbroker.app.calls.failed_records import ByteSender, send_copy, send_to_dlq
+from redbroker.app.calls.failures import REPORTED_ATTEMPT, Failures
+from redbroker.app.calls.handler import Handler
+from redbroker.app.calls.outage_watch import FailureOutcome, format_reason
+from redbroker.app.handlers.call.handler_functions import HandlerFunctions
+from redbroker.app.handlers.call.record_outages import RecordOutages
+from redbroker.app.handlers.call.requested_records import RequestedRecords
+from redbroker.app.handlers.commit.done_notes import DoneNotes
+from redbroker.app.handlers.order.executor import Executor
+from redbroker.app.handlers.order.partition_work import Failure
+from redbroker.app.handlers.subscription import Subscription
+from redbroker.app.retries import UNLIMITED_ATTEMPTS
+from redbroker.app.sending.result_buffer import ResultBuffer
+from redbroker.app.sending.sender import Sender
+from redbroker.base.command_lines import format_command
+from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.retry_topics import choose_retry_topic
+from redbroker.base.types import TopicPartition, format_record_position
+from redbroker.client.failure_headers import (
+    AT_FAULT_HEADER,
+    RetriedRecord,
+    build_failure_headers,
+    find_earlier_attempts,
+)
+from redbroker.client.types import ConsumerRecord
+
+log = logging.getLogger(__name__)
+
+
+class FailedRecord(NamedTuple):
+    """A record of a batch as it is stored, the number of its attempt, and why that has failed."""
+
+    record: ConsumerRecord
+    attempt: int
+    error: Exception
+
+
+class FailedAttempts:
+    """Retries the failed records of one subscription, makes dead letters, and reports both.
+
+    buffer    with `exactly_once`, it keeps the copies of a record until they are stored together with its offset
+    problems  collects the failures for the list of problems
+    """
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        *,
+        functions: HandlerFunctions,
+        chain: Chain,
+        sender: Sender,
+        buffer: ResultBuffer | None,
+        outages: RecordOutages,
+        requested_records: RequestedRecords,
+        problems: Failures,
+        done_notes: DoneNotes,
+        executor: Executor,
+    ) -> None:
+        self._subscription = subscription
+        self._retry = subscription.options["retry"]
+        self._functions = functions
+        self._chain = chain
+        self._sender = sender
+        self._buffer = buffer
+        self._outages = outages
+        self._requested_records = requested_records
+        self._problems = problems
+        self._done_notes = done_notes
+        self._executor = executor
+
+    def has_next_attempt(self, failed: FailedRecord) -> bool:
+        """Return whether the option `retry` allows another attempt, and no operator has given the record up."""
+        is_allowed = self._retry.again(failed.attempt, failed.error)
+        return is_allowed and not self._requested_records.is_given_up(failed.record)
+
+    async def retry_or_give_up(
+        self,
+        failed: FailedRecord,
+        *,
+        handler: Handler | None = None,
+        is_last: bool = False,
+        logged_count: int = 1,
+    ) -> Failure | None:
+        """Give a failed record its next attempt, or else make it a dead letter, or else raise its error.
+
+        Return how the record must wait, if it has another attempt with `keep_order`. Otherwise it is done: return None.
+
+        handler       the one that has failed, if that is known
+        is_last       whether the record gets no further attempt, whatever the option `retry` says
+        logged_count  for how many records of a batch the log line about the retry stands. For none, there is no line
+        """
+        self._chain.note_failure(failed.record, failed.error)
+        has_next_attempt = not is_last and self.has_next_attempt(failed)
+        self._note_problem(failed, handler, has_next_attempt=has_next_attempt)
+        if not has_next_attempt:
+            await self._give_up(failed)
+            return None
+        waiting = None
+        if self._retry.keep_order:
+            waiting = self._describe_wait(failed)
+        else:
+            await self._send_to_retry_topic(failed)
+        self._chain.counts.retried += 1
+        if logged_count > 0:
+            self._log_retry(failed, logged_count)
+        return waiting
+
+    async def send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
+        """Store the record in the dead-letter topic, with the error in its headers."""
+        assert self._subscription.dlq is not None
+        source = self._subscription.topic.name
+        history = find_earlier_attempts(record, source)
+        await send_to_dlq(
+            self._choose_sender(record),
+            self._subscription.dlq,
+            record,
+            error,
+            group=self._subscription.group,
+            before=history,
+            tracebacks=self._chain.tracebacks,
+            source=source,
+            behind_offset=self._find_waiting_offset_before(record),
+            hint=self._outages.format_hint(error, self._retry),
+        )
+        self._chain.counts.dead += 1
+        self._requested_records.note_sent_away(record, "dead")
+
+    def format_origin(self, record: ConsumerRecord) -> str:
+        """Return the position of a record for log lines. In a retry topic, it is still that of the original record."""
+        original = find_earlier_attempts(record, self._subscription.topic.name)
+        return format_record_position(original.topic, original.partition, original.offset)
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    async def _give_up(self, failed: FailedRecord) -> None:
+        """Make a record without a further attempt a dead letter. Without `dlq`, raise its error instead."""
+        if self._subscription.dlq is None:
+            log.warning(
+                "%s has failed for the last time, so its subscription stops at it. To continue after such failures, set"
+                " dlq.",
+                self.format_origin(failed.record),
+            )
+            raise failed.error
+        await self.send_to_dlq(failed.record, failed.error)
+
+    def _describe_wait(self, failed: FailedRecord) -> Failure:
+        """Return how a record waits in memory for its next attempt. It gets the headers that a retry would have."""
+        headers = self._build_retry_headers(failed)
+        retried_record = RetriedRecord(*failed.record._replace(headers=headers))
+        return Failure(
+            retried_record,
+            FailureOutcome.COUNTS,
+            reason=format_reason(failed.error),
+            attempts=failed.attempt,
+            delay_s=self._retry.pause_s(failed.attempt),
+        )
+
+    async def _send_to_retry_topic(self, failed: FailedRecord) -> None:
+        """Store a copy of a failed record in the retry topic for its next attempt."""
+        record = failed.record
+        subscription = self._subscription
+        headers = self._build_retry_headers(failed)
+        existing_topics = self._sender.engine.topics.all()
+        topic = choose_retry_topic(subscription.topic.name, subscription.group, failed.attempt, existing_topics)
+        await send_copy(self._choose_sender(record), topic, record, headers, self.format_origin(record))
+        self._requested_records.note_sent_away(record, "failed")
+
+    def _build_retry_headers(self, failed: FailedRecord) -> list[tuple[str, bytes | None]]:
+        """Return the headers for the next attempt of a record. They have its origin, its error, and when it is due."""
+        record, attempt, error = failed
+        due_ms = self._sender.clock.now_ms() + round(self._retry.pause_s(attempt) * 1000)
+        history = find_earlier_attempts(record, self._subscription.topic.name)
+        headers = build_failure_headers(record, error, self._subscription.group, due_ms, history)
+        if self._outages.is_at_fault(record):  # so its next attempt counts, also if no other record comes by then
+            headers.append((AT_FAULT_HEADER, b"1"))
+        return headers
+
+    def _choose_sender(self, record: ConsumerRecord) -> ByteSender:
+        """Return what sends the copies of a failed record. With `exactly_once`, they are stored with its offset."""
+        return self._sender if self._buffer is None else self._buffer.results_of(record)
+
+    def _find_waiting_offset_before(self, record: ConsumerRecord) -> int | None:
+        """Return the offset of an earlier record that waits, if no commit can cover `record` until that one is done.
+
+        The dead letter of `record` is then stored long before its commit, and a crash may store it a second time.
+        """
+        if self._buffer is not None:  # a dead letter is stored together with its commit
+            return None
+        partition = TopicPartition(record.topic, record.partition)
+        if not self._done_notes.is_held(partition, record.offset):
+            return None
+        return self._executor.find_failed_before(record)
+
+    def _note_problem(self, failed: FailedRecord, handler: Handler | None, *, has_next_attempt: bool) -> None:
+        """Note a failed attempt for the list of problems. If its handler is unknown, name all functions."""
+        record, attempt, error = failed
+        function = self._functions.format_names(self._functions.names if handler is None else [handler])
+        origin = find_earlier_attempts(record, self._subscription.topic.name)
+        position = (origin.partition, origin.offset)
+        delay_s = self._retry.pause_s(attempt) if has_next_attempt else None
+        self._problems.note(function, position, error, attempt=attempt, delay_s=delay_s)
+        if has_next_attempt and not self._retry.keep_order:  # otherwise it is listed as a waiting key
+            self._problems.note_retry(function, position, error, self._retry, attempt)
+
+    def _log_retry(self, failed: FailedRecord, record_count: int) -> None:
+        """Log a failed attempt, in one line for `record_count` records of a batch.
+
+        Without a limit of attempts, log one error at `REPORTED_ATTEMPT`, and later attempts only as DEBUG.
+        """
+        record, attempt, error = failed
+        retry = self._retry
+        is_unlimited = retry.attempts == UNLIMITED_ATTEMPTS
+        name = self.format_origin(record)
+        ErrorLog(log, error).log(
+            logging.DEBUG if is_unlimited and attempt >= REPORTED_ATTEMPT else logging.INFO,
+            "%s: attempt %s failed, the next one is in %s s: %s%s",
+            name if record_count == 1 else f"{name} and {record_count - 1:,} more of its batch",
+            attempt if is_unlimited else f"{attempt} of {retry.attempts}",
+            retry.pause_s(attempt),
+            format_error(error),
+            format_error_location(error),
+            exc_info=self._chain.tracebacks.return_if_new(error),
+        )
+        if is_unlimited and attempt == REPORTED_ATTEMPT:
+            ErrorLog(log, error).error(
+                "%s has failed %d times, and its key waits until it succeeds: %s. To see such keys: %s",
+                name,
+                attempt,
+                format_reason(error).rstrip("."),
+                format_command("group describe", self._subscription.group),
+                exc_info=self._chain.tracebacks.share(error, name),
+            )

@@ -1,0 +1,162 @@
+"""Handles one record with one call of the handler. `processor.py` says what can become of it.
+
+This code runs for each record. A record that succeeds passes few functions, because each call would slow it down.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from redbroker.app.calls.context import Context
+from redbroker.app.calls.fault_rule import Call
+from redbroker.app.calls.handler import Handler
+from redbroker.app.calls.log_fields import LogFields, describe_record
+from redbroker.app.handlers.call.failed_attempts import FailedRecord
+from redbroker.app.handlers.call.processor import CallParts, Processor
+from redbroker.app.handlers.call.result_sender import PendingResult, ResultSender
+from redbroker.app.handlers.handler_inbox import SKIPPED
+from redbroker.app.handlers.order.partition_work import NotDone
+from redbroker.app.sending.result_buffer import Results, Source
+from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.rejected_records import RejectedRecords
+from redbroker.client.failure_headers import (
+    find_earlier_attempts,
+)
+from redbroker.client.tracing import record_error
+from redbroker.client.types import ConsumerRecord
+
+
+class RecordProcessor(Processor):
+    """Processes the records of a subscription without `batch`.
+
+    start_next_handler  see `ResultSender`
+    """
+
+    def __init__(self, parts: CallParts, *, start_next_handler: Callable[[], bool] | None) -> None:
+        super().__init__(parts)
+        self._result_sender = ResultSender(parts.sender, self._confirm_session, start_next_handler)
+
+    async def process(self, records: list[ConsumerRecord]) -> None:
+        """Wait until the one record of a call may run, handle it, and return when it is done.
+
+        Raises `NotDone` if it must run again. Any other exception stops the subscription.
+        """
+        record = records[0]
+        topic = self._subscription.topic
+        if self._key_guard.retry_keys or record.topic != topic.name:  # the check saves a call for most records
+            await self._key_guard.wait_for_keys(records)
+        # Load schemas before the delivery is counted: an outage of the registry must not count against the record.
+        if topic.has_schemas:
+            await topic.load_schemas(records)
+        partition = TopicPartition(record.topic, record.partition)
+        await self._result_sender.wait_if_overdue(partition)
+        await self._confirm_session()
+        is_counted = self._commits.counts_delivery(partition, record.offset)
+        deliver = self._deliver_counted if is_counted else self._deliver
+        try:
+            await self._chain.run_attempt(deliver, record, record)
+        finally:
+            if self._buffer is not None:
+                self._buffer.finished.set()  # wakes the task that commits
+
+    async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
+        """Decode a record, call its handler, and send the result to the topic `to`. If that fails, retry the record."""
+        subscription = self._subscription
+        self._functions.first.check_threads()
+        handler_and_record = await self._decoder.decode(record, span)
+        if handler_and_record is None:  # it is done without a handler
+            return
+        handler, decoded = handler_and_record
+
+        # Build the context. With `exactly_once`, `results` collects what the handler sends, for the next transaction.
+        origin = find_earlier_attempts(record, subscription.topic.name)
+        results = None
+        if self._buffer is not None:
+            is_retry = record.topic != subscription.topic.name
+            results = self._buffer.begin(record, origin if is_retry else None)
+        sender = results or self._sender
+        context = Context(decoded, origin, subscription.group, sender.send, self._sender.app)
+        context._stored = record  # an inbox needs these two, and the public constructor does not take them
+        context._topic = subscription.topic.name
+
+        # Call the handler.
+        call = self._outages.begin_call(handler)
+        earlier_inbox_skips = self._counts.inbox_skipped
+        try:
+            result = await handler.run(decoded.value, context, results)
+        except Exception as error:
+            await self._fail_call(FailedRecord(record, context.attempt, error), handler, call, span)
+            return
+        if result is SKIPPED:  # the inbox knows the event already, and has counted it
+            return
+        if self._counts.inbox_skipped == earlier_inbox_skips:  # skipped work does not show that an outage is over
+            self._outages.note_success(handler, record, call)
+
+        # Send its result. The next handlers may start meanwhile, unless there is a transaction or a counted delivery.
+        result_topic = subscription.options["to"]
+        pending_result = None
+        try:
+            if result_topic is not None and result is not None:
+                partition = TopicPartition(record.topic, record.partition)
+                if results is None and not self._commits.counts_delivery(partition, record.offset):
+                    pending_result = PendingResult(partition)
+                    await self._result_sender.send(pending_result, result_topic, result, decoded.key)
+                else:
+                    await self._confirm_session()
+                    await context.send(result_topic, result, key=decoded.key)
+            if results is not None:
+                results.close()
+                results.keep_source(Source([record], partial(self._fail_rejected, record, context.attempt, results)))
+        except Exception as error:
+            self._discard_results(record)
+            await self._use_attempt(FailedRecord(record, context.attempt, error), handler, span)
+            return
+        finally:
+            if pending_result is not None:
+                self._result_sender.end(pending_result)
+
+        # Count the success, and take earlier failures of the record off the list of problems.
+        function_name = self._functions.names[handler]
+        self._counts.handled += 1
+        self._problems.success_counts[function_name] += 1
+        if self._problems.has_any:
+            self._problems.forget(function_name, (origin.partition, origin.offset))
+
+    async def _fail_call(self, failed: FailedRecord, handler: Handler, call: Call, span: Any) -> None:
+        """Deal with a handler's exception. If an outage explains it, raise `NotDone`; otherwise it uses an attempt."""
+        self._discard_results(failed.record)
+        outage_failure = await self._outages.judge(handler, failed.record, call, failed.error)
+        if outage_failure is not None:
+            record_error(span, failed.error)
+            raise NotDone([outage_failure]) from None
+        await self._use_attempt(failed, handler, span)
+
+    async def _use_attempt(self, failed: FailedRecord, handler: Handler, span: Any) -> None:
+        """Retry a failed record, or give it up. Raises `NotDone` if it waits in its place for the next attempt."""
+        await self._confirm_session()
+        failure = await self._failed_attempts.retry_or_give_up(failed, handler=handler)
+        record_error(span, failed.error)
+        if failure is not None:
+            raise NotDone([failure]) from None
+
+    def _discard_results(self, record: ConsumerRecord) -> None:
+        """Drop what a failed attempt has sent, with `exactly_once`. Without it, those records are stored already."""
+        if self._buffer is not None:
+            self._buffer.discard(record)
+
+    async def _fail_rejected(
+        self, record: ConsumerRecord, attempt: int, results: Results, rejected: RejectedRecords
+    ) -> None:
+        """Fail a record after its handler has returned, because the broker has rejected one of its `results`.
+
+        The buffer of `exactly_once` calls this during a transaction. The record's retry or dead letter takes the place
+        of its results. With `keep_order` it has no further attempt, because later records of its key may have run.
+        """
+        assert self._buffer is not None
+        error = results.find_error(rejected)
+        assert error is not None
+        subscription = self._subscription
+        keeps_order = subscription.options["retry"].keep_order
+        self._buffer.begin(record)  # drops its results
+        with LogFields(describe_record, record, subscription.topic.name, subscription.group):
+            await self._failed_attempts.retry_or_give_up(FailedRecord(record, attempt, error), is_last=keeps_order)
