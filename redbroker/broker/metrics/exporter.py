@@ -18,6 +18,7 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping, 
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.version import VERSION
 from redbroker.broker.metrics.cluster import write_janitor
 from redbroker.broker.metrics.cluster_state import render_cluster_state
 from redbroker.broker.metrics.group_series import GroupTurns
@@ -99,12 +100,10 @@ class Exporter:
 
     def _render_own_metrics(self) -> bytes:
         """Return the metrics that this worker has in its memory, so that they need no call to Redis."""
-        from importlib.metadata import version  # a slow import, which only scrapes need
-
         text = Text()
         broker = self._broker
         info = format_labels(
-            version=version("redbroker"),
+            version=VERSION,
             python=platform.python_version(),
             node_id=broker.node_id,
             rack=broker.settings.rack or "",
