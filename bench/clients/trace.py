@@ -8,6 +8,7 @@ from bench.clients import run
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.trace.query import Query
 from redbroker.admin.trace.search import Budget, open_search
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import value_or_raise
 from redbroker.base.types import split_into_chunks
 from redbroker.engine import Engine
@@ -29,7 +30,7 @@ async def trace(storage: str, records: int, batch_records: int, codec: str = "no
     """Trace the oldest order, which is in each topic. Return the seconds until it is found, and until all is read."""
     async with open_engine(Settings(storage_url=storage)) as engine:
         await fill_topics(engine, records // TOPICS, batch_records, codec)
-        cluster = OverRedis(engine)
+        cluster = OverRedis(engine, ADMIN_EXTENSIONS)
         began_s = time.perf_counter()
         search = await open_search(cluster, Query(f"order-{FIRST_ORDER}"), may_read=cluster.is_readable)
         while search.can_step and len(search.found) < TOPICS:

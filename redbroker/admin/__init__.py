@@ -6,7 +6,8 @@ The way to a cluster:
     remote/                          sends it to a worker
     caller.py                        who asks: what they may see and change, and their audit log
     client.py                        the SDK's `Admin`
-    wiring.py                        the parts of features. What concerns only one is in features/NAME/admin/
+    extensions.py                    what admin needs of features; `app/wiring/admin_extensions.py` supplies it.
+                                     What concerns only one feature is in features/NAME/admin/
 
 What an operator asks:
     reports/                         typed results as JSON, also through the Kafka port; problems/ lists the problems

@@ -17,6 +17,7 @@ from uuid import UUID
 from redbroker.admin import groups, topics
 from redbroker.admin.cluster import RefusedError
 from redbroker.admin.effects import describe_effects
+from redbroker.admin.extensions import AdminExtensions
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Place, resolve_exact_offsets
@@ -108,6 +109,8 @@ class ClusterDescription:
 class Admin:
     """Manages topics and groups. Users get its subclass `redbroker.Admin`, whose docstring explains it."""
 
+    _extensions: ClassVar[AdminExtensions]
+    """What it needs of features. The subclass sets it."""
     _connection_class: ClassVar[type[Connection] | None] = None
     """What it creates if it gets no `Connection` to share. Without one, it can only share."""
 
@@ -132,7 +135,7 @@ class Admin:
             else:
                 await stack.enter_async_context(self._connection)
             # Called only to do its slow imports now, and to raise if a shared connection is closed.
-            make_cluster(self._connection)
+            make_cluster(self._connection, self._extensions)
             self._connection.engine.watch_timeouts()  # or it could show dead members for ever
             self._stack = stack.pop_all()
         return self
@@ -374,7 +377,7 @@ class Admin:
         """Return the access to the cluster for one call. Raises RuntimeError if this client is not open."""
         if self._stack is None:
             raise RuntimeError("This admin client is not open: use it inside `async with`.")
-        return make_cluster(self._connection)
+        return make_cluster(self._connection, self._extensions)
 
     @contextlib.asynccontextmanager
     async def _use_cluster(self) -> AsyncIterator[OverRedis | ThroughEngine]:
@@ -398,18 +401,18 @@ class Admin:
             raise
 
 
-def make_cluster(connection: Connection) -> OverRedis | ThroughEngine:
+def make_cluster(connection: Connection, extensions: AdminExtensions) -> OverRedis | ThroughEngine:
     """Return the access to the cluster that fits the connection: over Redis, through workers, or on Apache Kafka.
 
     The returned object caches the topics that it has read, so each call of the admin client makes a new one.
     """
     if not connection.engine.is_remote:
-        return OverRedis(require_redis(connection.engine))
+        return OverRedis(require_redis(connection.engine), extensions)
     from redbroker.admin.remote.on_kafka import OnKafka
     from redbroker.admin.remote.through_engine import ThroughEngine
 
     engine = cast("RemoteEngine", connection.engine)
-    return ThroughEngine(engine) if engine.brokers.are_workers else OnKafka(engine)
+    return ThroughEngine(engine, extensions) if engine.brokers.are_workers else OnKafka(engine, extensions)
 
 
 def _drop_unknown_configs(names: list[str], topic_configs: Mapping[str, str]) -> list[str]:

@@ -4,12 +4,13 @@ The changes here do not check whether they would damage data: use the functions 
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
+    from redbroker.admin.extensions import AdminExtensions, QueueChange
     from redbroker.admin.reports import PartitionRange
     from redbroker.admin.reports.catalog import Report
     from redbroker.base.errors import KafkaError
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 DELIVERY_TIMEOUT_MS = 30_000
 """For so long, commands and the console try to store a record in Redis."""
 
-QueueChange = Literal["cancel", "run", "retry", "pause", "resume", "empty"]
-
 
 class RefusedError(UsageError):
     """A change was refused because it would damage data. Pass `force=True` to make it anyway."""
@@ -49,6 +48,7 @@ class Cluster(Protocol):
     """A cluster as one caller sees it. Calls raise `KafkaError`, or return one for each partition or group."""
 
     settings: Settings
+    extensions: AdminExtensions
     caller: Caller
     removes_delayed: bool = False
     """Whether `remove_delayed` has an effect. Kafka's requests do not know delayed jobs."""

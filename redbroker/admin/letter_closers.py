@@ -12,10 +12,8 @@ from redbroker.engine.log.dead_letter_states import store_letter_states
 from redbroker.engine.log.offset_ranges import LEASE_MS, take_resend_lease
 
 if TYPE_CHECKING:
-    from redbroker.admin.caller import Caller
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.remote.through_port import ThroughPort
-    from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -49,11 +47,11 @@ class LetterCloser(Protocol):
 class RedisLetterCloser:
     """A `LetterCloser` for a process on Redis."""
 
-    def __init__(self, engine: Engine, topic: Topic, caller: Caller | None = None) -> None:
-        self._engine = engine
+    def __init__(self, cluster: OverRedis, topic: Topic) -> None:
+        self.cluster = cluster
+        self._engine = cluster.engine
         self.topic = topic
         self._lease_id = uuid4().hex
-        self.cluster = OverRedis(engine, caller)
 
     async def lease(self, *, release: bool = False) -> int:
         """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""

@@ -7,10 +7,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from redbroker.admin import wiring
 from redbroker.admin.applications import load_descriptions
 from redbroker.admin.caller import Caller, ThisProcess
-from redbroker.admin.cluster import Cluster, MovedMeanwhileError, QueueChange
+from redbroker.admin.cluster import Cluster, MovedMeanwhileError
 from redbroker.admin.giving_up import plan_give_up
 from redbroker.admin.key_requests import store_key_request
 from redbroker.admin.lookups import get_topic
@@ -29,6 +28,7 @@ from redbroker.engine.metadata.configs import list_queue_topics, queue_of
 from redbroker.engine.rules.share_group import ShareGroup
 
 if TYPE_CHECKING:
+    from redbroker.admin.extensions import AdminExtensions, QueueChange
     from redbroker.admin.reports import PartitionRange
     from redbroker.admin.reports.catalog import Report
     from redbroker.engine import Engine
@@ -52,8 +52,9 @@ class OverRedis(Cluster):
 
     removes_delayed = True
 
-    def __init__(self, engine: Engine, caller: Caller | None = None) -> None:
+    def __init__(self, engine: Engine, extensions: AdminExtensions, caller: Caller | None = None) -> None:
         self.engine = engine
+        self.extensions = extensions
         self.settings = engine.settings
         self.caller = caller or ThisProcess(engine.changes)
 
@@ -73,7 +74,7 @@ class OverRedis(Cluster):
     async def load_report[Result](
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
-        build = find_builder(report.name)
+        build = find_builder(report.name, self.extensions)
         if build is None:
             raise KeyError(report.name)
         return cast("Result", await build(self.engine, ReportRequest(name, ranges, options=options)))
@@ -112,20 +113,14 @@ class OverRedis(Cluster):
 
         If the queue then has neither a topic nor a group left, its configs are deleted, too.
         """
-
-        queue = None
-        job_ids: list[str] = []
-        # If the jobs cannot be listed, the topic is deleted anyway, and their stored results expire later.
+        topic = self.engine.topics.get(name)
+        ending_jobs: AbstractAsyncContextManager[None] = nullcontext()
+        # If the queue cannot be looked up, the topic is deleted anyway, and the stored results expire later.
         with suppress(KafkaError):
-            if topic := self.engine.topics.get(name):
-                queue = await find_queue_of_topic(self.engine, name)
-                if queue:
-                    job_ids = await wiring.queue_changes.load_unfinished_ids(self.engine, topic, queue)
-        async with self._audit_topic_change("delete topic", name):
+            if topic and (queue := await find_queue_of_topic(self.engine, name)):
+                ending_jobs = self.extensions.queues.end_jobs_with_topic(self.engine, queue, topic)
+        async with ending_jobs, self._audit_topic_change("delete topic", name):
             await self.engine.topics.delete(name)
-        if queue:
-            with suppress(KafkaError):
-                await wiring.queue_changes.end_results(self.engine, queue, job_ids, "lost")
         # `mails.high` can be a queue of its own, or a priority topic of the queue `mails`.
         for possible_queue in {name, queue_of(name)}:
             await self._delete_configs_if_queue_is_gone(possible_queue)
@@ -241,7 +236,9 @@ class OverRedis(Cluster):
             if owning_queue is None or is_other_queue:
                 continue
             topic = get_topic(self, name)
-            removed_count += await wiring.queue_changes.remove_delayed(self, owning_queue, topic, topic_partitions)
+            removed_count += await self.extensions.queues.remove_delayed(
+                self.engine, self.caller, owning_queue, topic, topic_partitions
+            )
         return removed_count
 
     # --- groups, transactions and workers -------------------------------------------------------------------------
@@ -357,7 +354,7 @@ class OverRedis(Cluster):
         return errors
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        return await wiring.queue_changes.change_queue(self, queue, change, job)
+        return await self.extensions.queues.change_queue(self.engine, self.caller, queue, change, job)
 
     async def _delete_configs_if_queue_is_gone(self, name: str) -> None:
         """Delete the group configs of a queue if its share group and all its topics are deleted. Errors are logged.

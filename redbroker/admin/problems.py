@@ -33,8 +33,8 @@ async def dismiss_problem(
     Raises `UsageError` if there is no such problem, if only its repair can end it, or if it is no longer as `shown`.
     """
     engine = cluster.engine
-    facts = await load_service_facts(engine)
-    service_map = await load_service_map(engine, ReportRequest(), facts._replace(dismissals={}))
+    facts = await load_service_facts(engine, cluster.extensions)
+    service_map = await load_service_map(engine, cluster.extensions, ReportRequest(), facts._replace(dismissals={}))
     all_problems = service_map["problems"]
     problems = [problem for problem in all_problems if problem["id"] == problem_id]
     if shown is not None:

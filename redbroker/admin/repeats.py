@@ -127,7 +127,7 @@ async def check_reruns(
         evidence = await _load_evidence(cluster, [copy], may_read)
     except KafkaError as error:
         return {group: Findings([_describe_failed_check(error)]) for group in groups}
-    lines = build_lines(evidence, cluster.caller.sees_group)
+    lines = build_lines(cluster, evidence)
     outcomes = {outcome.group: outcome for line in lines for outcome in line.outcomes}
     return {group: _judge_rerun(copy, outcomes.get(group, Outcome(group, "unknown")), evidence) for group in groups}
 
@@ -190,7 +190,7 @@ async def check_resend(
     except KafkaError as error:
         findings.notes.append(_describe_failed_check(error))
         return findings
-    _add_repetitions(findings, copies, evidence, cluster.caller.sees_group)
+    _add_repetitions(cluster, findings, copies, evidence)
     sends_only_parts = selection.corrected is None and all(map(_is_part, unsent_letters))
     if not selection.only_failed_group and not sends_only_parts:
         findings.notes += _describe_open_elsewhere(topic, evidence)
@@ -211,11 +211,9 @@ def _explain_repeated_results(dead_letter: DeadLetter, selection: Selection) -> 
     return ""
 
 
-def _add_repetitions(
-    findings: Findings, letters: Sequence[Copy], evidence: Evidence, sees_group: Callable[[str], bool]
-) -> None:
+def _add_repetitions(cluster: Cluster, findings: Findings, letters: Sequence[Copy], evidence: Evidence) -> None:
     """Add a repeat for each dead letter whose record reaches its group again in another way, or a note if it may."""
-    lines = build_lines(evidence, sees_group)
+    lines = build_lines(cluster, evidence)
     outcomes = {(line.origin, outcome.group): outcome for line in lines for outcome in line.outcomes}
     groups = {copy.position: copy.group for copy in evidence.copies}  # with their names after a rename
     positions_by_doubt: defaultdict[str, list[RecordPosition]] = defaultdict(list)

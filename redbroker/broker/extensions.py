@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
+    from redbroker.admin.extensions import AdminExtensions
     from redbroker.base.errors import KafkaError
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag
@@ -31,6 +32,10 @@ class VoterMetrics(NamedTuple):
 
 class BrokerExtensions(Protocol):
     """The parts of features in requests and in metrics."""
+
+    @property
+    def admin(self) -> AdminExtensions:
+        """What the reports and the changes of admin need, which requests and metrics use."""
 
     @property
     def apis(self) -> Mapping[int, FeatureApi]:

@@ -292,7 +292,7 @@ class RequestContext(Caller):
     @property
     def cluster(self) -> OverRedis:
         """The operations of administration. They write audit lines for this client, but check no permissions."""
-        return OverRedis(self.engine, self)
+        return OverRedis(self.engine, self.broker.extensions.admin, self)
 
     async def write_audit_line(self, change: str, details: dict[str, str]) -> None:
         """Write a change that this client has made to the audit log."""

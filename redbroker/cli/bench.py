@@ -11,6 +11,7 @@ import typer
 
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.wording import format_size
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.cli.output import print_rows, show_progress
 from redbroker.cli.running import build_connection, load_redis_settings, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption
@@ -99,7 +100,7 @@ async def _time_reads(engine: Engine, topic: Topic, expected_count: int) -> tupl
     from redbroker.admin.over_redis import OverRedis
     from redbroker.admin.records.reader import Reader
 
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     partitions = range(topic.partitions)
     starts = dict.fromkeys(partitions, 0)
     ends = await resolve_position(cluster, topic, Position("end"), partitions)

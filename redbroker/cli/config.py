@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.names import check_unquoted
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
@@ -197,7 +198,7 @@ async def _change_broker_configs(
             ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{suggest_similar_name(name, BROKER_CONFIGS)}"
         )
     await engine.topics.configs.change_broker(changes, unset, validate_only=True)
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     defaults = resolve_topic_defaults(after, build_static_configs(engine.settings))
     if changes or unset:
         for name, topic in sorted(engine.topics.all().items()):

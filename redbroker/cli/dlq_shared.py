@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.lookups import find_topic
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls
 from redbroker.cli.completion import complete_topics
@@ -80,8 +81,8 @@ async def open_sender(settings: Settings, name: str) -> AsyncIterator[Sender]:
 
     if settings.bootstrap_server is None:
         async with build_connection(settings) as connection:
-            cluster = OverRedis(require_redis(connection.engine))
-            yield RedisSender(connection, await find_topic(cluster, name))
+            cluster = OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS)
+            yield RedisSender(connection, ADMIN_EXTENSIONS, await find_topic(cluster, name))
     else:
         async with open_kafka_port(settings) as port:
             yield PortSender(port, await find_topic(port, name))

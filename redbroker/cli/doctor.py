@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.reports.problem_rows import select_pressing
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.units import format_count
 from redbroker.cli.output import make_console, print_json
@@ -110,7 +111,7 @@ async def _examine(settings: Settings, output: Format) -> tuple[StorageFacts, li
     from redbroker.app.wiring.engine import EXTENSIONS
 
     try:
-        return await examine(settings, EXTENSIONS, finds_problems=True)
+        return await examine(settings, EXTENSIONS, ADMIN_EXTENSIONS, finds_problems=True)
     except KafkaError as failure:
         if output is not Format.JSON:  # to a script, any JSON means that the check has run
             print_problems(make_console(), find_connection_problems(settings, failure))

@@ -7,6 +7,7 @@ from redbroker.admin.dead_letters.senders import PortSender, RedisSender
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import RenamePlan, plan_rename
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.command_lines import format_command
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
@@ -36,9 +37,9 @@ def confirm_and_rename(
         """Plan again, because the old group may have run while the question was open."""
         if settings.bootstrap_server is None:
             async with build_connection(settings) as connection:
-                cluster = OverRedis(require_redis(connection.engine))
+                cluster = OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS)
                 plan = await load_plan(cluster)
-                return plan, await rename_group(cluster, plan, partial(RedisSender, connection))
+                return plan, await rename_group(cluster, plan, partial(RedisSender, connection, ADMIN_EXTENSIONS))
         async with open_kafka_port(settings) as port:
             plan = await load_plan(port)
             return plan, await rename_group(port, plan, partial(PortSender, port))

@@ -21,6 +21,7 @@ import typer
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.moments import format_time
 from redbroker.admin.wording import format_duration
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
@@ -183,7 +184,7 @@ async def open_producer(settings: Settings, acks: str, codec: str) -> AsyncItera
 
     config = {"acks": acks, "compression": codec, "delivery_timeout_ms": DELIVERY_TIMEOUT_MS}
     async with build_connection(settings) as connection, Producer(connection, config) as producer:
-        yield OverRedis(require_redis(connection.engine)), producer
+        yield OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS), producer
 
 
 async def send_input(

@@ -6,6 +6,7 @@ from redbroker.admin.dead_letters.reruns import INBOX_NOTE, Rerun, plan_rerun, r
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.repeats import Findings, check_reruns
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.logs import escape_controls
 from redbroker.cli.dlq_shared import parse_position, report_findings
 from redbroker.cli.output import print_result
@@ -56,7 +57,7 @@ async def _send(settings: Settings, plan: Rerun) -> None:
     """Connect, and send the record: over Redis, or through the Kafka port."""
     if settings.bootstrap_server is None:
         async with build_connection(settings) as connection:
-            await rerun(OverRedis(require_redis(connection.engine)), connection, plan)
+            await rerun(OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS), connection, plan)
     else:
         async with open_kafka_port(settings) as port:
             await rerun(port, None, plan)

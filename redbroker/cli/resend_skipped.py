@@ -18,6 +18,7 @@ from redbroker.admin.skipped_events.resending import (
     resend,
     wait_until_read,
 )
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.output import print_result
@@ -112,7 +113,7 @@ async def _send(settings: Settings, plan: ResendPlan) -> int:
     if settings.bootstrap_server is None:
         async with build_connection(settings) as connection:
             producer = Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
-            return await resend(OverRedis(require_redis(connection.engine)), producer, plan)
+            return await resend(OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS), producer, plan)
     async with open_kafka_port(settings) as port:
         return await resend(port, PortProducer(port), plan)
 

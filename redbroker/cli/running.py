@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import UsageError
 from redbroker.cli import login
 
@@ -91,7 +92,7 @@ async def open_kafka_port(settings: Settings) -> AsyncIterator[ThroughPort]:
     """Log in at the Kafka port, and yield the cluster behind it. This may ask for the password."""
     from redbroker.admin.remote.through_port import ThroughPort
 
-    async with ThroughPort.open(settings, lambda: login.load_password(settings)) as port:
+    async with ThroughPort.open(settings, ADMIN_EXTENSIONS, lambda: login.load_password(settings)) as port:
         yield port
 
 

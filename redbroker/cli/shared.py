@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.names import check_single_name
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.command_lines import continue_message
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import escape_controls
@@ -97,7 +98,7 @@ def run_over_redis[T](settings: Settings, work: Callable[[OverRedis], Awaitable[
     """Connect to Redis, run `work` with the cluster, disconnect, and return its result."""
     from redbroker.admin.over_redis import OverRedis
 
-    return run_with_engine(settings, lambda engine: work(OverRedis(engine)))
+    return run_with_engine(settings, lambda engine: work(OverRedis(engine, ADMIN_EXTENSIONS)))
 
 
 def run_with_cluster[T](settings: Settings, work: Callable[[Cluster], Awaitable[T]]) -> T:

@@ -18,12 +18,12 @@ from redbroker.cli.shared import (
     StorageOption,
     YesOption,
     confirm,
-    run_with_engine,
+    run_over_redis,
     warn,
 )
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.admin.over_redis import OverRedis
     from redbroker.features.tier.admin.rows import TierNumbers
     from redbroker.features.tier.checking import CheckResult
 
@@ -61,8 +61,8 @@ def status(
     """
     from redbroker.features.tier.admin.rows import load_tier_summary
 
-    summary = run_with_engine(
-        load_redis_settings(storage), lambda engine: load_tier_summary(engine, topics or [], partitions=partitions)
+    summary = run_over_redis(
+        load_redis_settings(storage), lambda cluster: load_tier_summary(cluster, topics or [], partitions=partitions)
     )
     if output is Format.JSON:
         print_json(summary)
@@ -113,11 +113,11 @@ def check(
 
     from redbroker.features.tier.admin.rows import check_bucket
 
-    async def check_with_progress(engine: Engine) -> CheckResult:
+    async def check_with_progress(cluster: OverRedis) -> CheckResult:
         with show_progress("checking", total=None, unit="objects") as advance:
-            return await check_bucket(engine, topics or [], read=read, fix=fix, progress=advance)
+            return await check_bucket(cluster, topics or [], read=read, fix=fix, progress=advance)
 
-    checked = run_with_engine(load_redis_settings(storage), check_with_progress)
+    checked = run_over_redis(load_redis_settings(storage), check_with_progress)
     from redbroker.features.tier.checking import LOSSES
 
     losses_first = sorted(checked.problems, key=lambda problem: problem.kind not in LOSSES)

@@ -6,6 +6,7 @@ Each function imports its part of a feature when it is called, so a process load
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.broker.api import APIS, Api, load_core_apis
 from redbroker.broker.extensions import BrokerExtensions, FeatureApi, VoterMetrics
 from redbroker.engine.keys import MetaKeys
@@ -83,6 +84,7 @@ class OpenedTier:
 class PortFeatures:
     """Implements `BrokerExtensions`, which describes each method, with jobs, tiered storage and voters."""
 
+    admin = ADMIN_EXTENSIONS
     apis = JOB_APIS
 
     async def open_tier(self, engine: Engine, tier_url: str | None) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.doctor.exposure import check_settings
 from redbroker.admin.doctor.findings import RECORDS_LOST, Finding, examine, group_alike_findings
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
@@ -114,7 +115,9 @@ class Checkup:
         """Run the checks, and return their findings with the risks first, or a sentence about why they failed."""
         try:
             # Check the bucket only if `tier_url` is set. Otherwise, the console usually has no credentials for it.
-            _, findings = await examine(self._settings, EXTENSIONS, uses_bucket=bool(self._settings.tier_url))
+            _, findings = await examine(
+                self._settings, EXTENSIONS, ADMIN_EXTENSIONS, uses_bucket=bool(self._settings.tier_url)
+            )
             # The overview reads the losses itself, so that they appear and disappear at once.
             findings = [finding for finding in findings if not finding.sentence.startswith(RECORDS_LOST)]
             return sorted([*findings, *check_settings(self._settings)], key=lambda finding: finding.level != "risk")

@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console.access import Permission
 from redbroker.console.stores import StoreSizes
 from redbroker.console.values import DisplayedBytes
@@ -76,7 +77,7 @@ class Console:
         For a change, use `get_cluster(request)`, which checks the permissions of the user and names them in the audit
         log.
         """
-        return OverRedis(self.engine)
+        return OverRedis(self.engine, ADMIN_EXTENSIONS)
 
     @property
     def storage(self) -> str:
@@ -98,7 +99,7 @@ def get_user(request: Request) -> ConsoleUser:
 
 def get_cluster(request: Request) -> OverRedis:
     """Return the cluster for the user: changes need their permissions, and the audit log names them."""
-    return OverRedis(get_console(request).engine, get_user(request))
+    return OverRedis(get_console(request).engine, ADMIN_EXTENSIONS, get_user(request))
 
 
 def is_from_console(request: Request) -> bool:

@@ -22,6 +22,7 @@ from redbroker.admin.reports.dead_letters import DeadLetterRow, load_open_dead_l
 from redbroker.admin.reports.delayed_events import DelayedEventsRow, summarize_topics
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
 from redbroker.base.types import split_into_chunks
@@ -272,7 +273,7 @@ class History:
 
     async def _read_service_facts(self, group_lags: GroupLags) -> ServiceFacts | None:
         try:
-            return await load_service_facts(self._engine, group_lags)
+            return await load_service_facts(self._engine, ADMIN_EXTENSIONS, group_lags)
         except KafkaError as error:
             log.debug("The services are not known: %s", error)
             return None

@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.console.context import get_console, get_user
 from redbroker.security.permissions import Permission
@@ -16,7 +17,7 @@ class PreviewCluster(OverRedis):
 
     def __init__(self, request: Request) -> None:
         self._user = get_user(request)
-        super().__init__(get_console(request).engine, self._user)
+        super().__init__(get_console(request).engine, ADMIN_EXTENSIONS, self._user)
 
     def may_read(self, topic_name: str) -> bool:
         """Return whether the user may read a topic."""

@@ -16,6 +16,7 @@ from redbroker.admin.reports.problems.selection import has_reader, select_for_gr
 from redbroker.admin.reports.problems.storage_state import Master, StorageState, load_storage_state
 from redbroker.admin.reports.service_facts import NO_FACTS, ServiceFacts, load_service_facts
 from redbroker.admin.reports.services import build_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.console.context import get_console, get_user
 
@@ -79,7 +80,7 @@ async def load_problem_report(request: Request, *, is_patient: bool = False) -> 
     With `is_patient`, wait longer for a Redis that is only slow.
     """
     console = get_console(request)
-    storage_load = load_storage_state(console.engine, through_worker=console.access.through_worker)
+    storage_load = load_storage_state(console.engine, ADMIN_EXTENSIONS, through_worker=console.access.through_worker)
     return await _load_problem_report(request, storage_load, is_patient=is_patient)
 
 
@@ -107,7 +108,7 @@ async def _load_problem_report(
     )
     if is_patient and not storage.stops_reports:
         if facts is None or not facts.is_complete:
-            facts = await _read_within(PATIENT_WAIT_S, load_service_facts(engine))
+            facts = await _read_within(PATIENT_WAIT_S, load_service_facts(engine, ADMIN_EXTENSIONS))
         if facts is not None and dead_letters is None:
             dead_letters = await _read_within(PATIENT_WAIT_S, load_open_dead_letters(engine, report_request))
     has_services = facts is not None and not storage.stops_reports

@@ -8,9 +8,10 @@ import logging
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.admin.applications import StoreRow
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
-from redbroker.features.streams.admin.overviews import OUTBOX, StoreRow, measure_stores
+from redbroker.features.streams.admin.overviews import OUTBOX, measure_stores
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

@@ -7,6 +7,7 @@ import pytest
 from redbroker.admin.dead_letters import retries
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position, resolve_position
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.client.failure_headers import HEADER_PREFIX
 from redbroker.engine.groups.offsets import Commit
@@ -67,7 +68,7 @@ async def test_records_that_wait_for_a_retry(storage: Server) -> None:
     async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
         for offset, left in ((0, 5), (3, 4), (19, 0)):  # 3 and 19 are markers
             await engine.offsets.commit("bill", [Commit("orders.bill.retry-1", 0, offset)])
-            found = await retries.find_waiting_retries(engine)
+            found = await retries.find_waiting_retries(OverRedis(engine, ADMIN_EXTENSIONS))
             assert [(each.group, each.records, each.next_ms) for each in found] == [("bill", left, 123456)] * (left > 0)
 
 
@@ -76,7 +77,8 @@ async def test_the_last_records_of_a_topic(storage: Server) -> None:
     async with open_engine(Settings(storage_url=storage.unix_url)) as engine:
         topic = engine.topics.all()["orders"]
         found = [
-            (await resolve_position(OverRedis(engine), topic, Position("last", count), [0]))[0] for count in range(7)
+            (await resolve_position(OverRedis(engine, ADMIN_EXTENSIONS), topic, Position("last", count), [0]))[0]
+            for count in range(7)
         ]
     assert found[0] == 20
     assert [20 - offset for offset in found[1:]] == [2, 6, 10, 14, 18, 20]

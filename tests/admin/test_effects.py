@@ -14,6 +14,7 @@ import redis
 
 from redbroker import Connection, KafkaError, Producer, RedBroker, Retry, TryAgain
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.blocking import Admin
 from redbroker.engine.groups.offsets import Commit
 from redbroker.features.jobs.admin import queue_catalog
@@ -90,7 +91,7 @@ CASES = {
 
 
 async def idle(connection: Connection, names: list[str], *states: str) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     async with asyncio.timeout(60):
         for name in names:
             while any(map((await cluster.load_report(queue_catalog.QUEUE_SNAPSHOT, name)).get, states)):  # noqa: ASYNC110  counts have no event
@@ -299,9 +300,9 @@ async def test_emptying_beside_workers_runs_or_counts_each_job(valkey: Server) -
         await asyncio.gather(*(queue.send(job) for job in range(5_000)))
         delayed = await queue.send(-1, delay="1h", unique="text", result=True)
         with pytest.raises(KafkaError, match="has 1 member"):
-            await delete_queue(OverRedis(connection.engine), "mails")
+            await delete_queue(OverRedis(connection.engine, ADMIN_EXTENSIONS), "mails")
         go.set()
-        removed = await empty_queue(OverRedis(connection.engine), "mails")
+        removed = await empty_queue(OverRedis(connection.engine, ADMIN_EXTENSIONS), "mails")
         await idle(connection, ["mails"], "waiting", "running", "retrying", "delayed")
         assert removed + len({*ran}) == removed + len(ran) == 5_001 and removed > 1_000
         assert (await delayed.status()).state == "cancelled"

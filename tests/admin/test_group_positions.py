@@ -19,6 +19,7 @@ from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import plan_rename
 from redbroker.admin.renaming.succession import Succession, take_over_group
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import TopicPartition
 from redbroker.cli.lag import measure_behind, render
@@ -61,11 +62,11 @@ async def engine(valkey: Server) -> AsyncIterator[Engine]:
 @pytest.fixture(params=["redis", pytest.param("port", marks=pytest.mark.slow)])
 async def cluster(request: pytest.FixtureRequest, valkey: Server, engine: Engine) -> AsyncIterator[Cluster]:
     if request.param == "redis":
-        yield OverRedis(engine)
+        yield OverRedis(engine, ADMIN_EXTENSIONS)
         return
     with await asyncio.to_thread(WorkerProcess, valkey.unix_url) as worker:
         address = f"127.0.0.1:{await asyncio.to_thread(worker.wait_ready)}"
-        async with ThroughPort.open(Settings(bootstrap_server=address), password=lambda: "") as port:
+        async with ThroughPort.open(Settings(bootstrap_server=address), ADMIN_EXTENSIONS, password=lambda: "") as port:
             yield port
 
 
@@ -115,7 +116,11 @@ async def test_a_large_note_gets_through_a_seek_and_a_rename(engine: Engine, clu
     await groups.seek(cluster, "billing", {ORDERS: 1})
     assert await list_open_offsets(engine, END) == MANY[1:]
     plan = await plan_rename(cluster, "billing", "invoicing")
-    await rename_group(cluster, plan, create_sender=lambda topic: RedisSender(OverRedis(engine), topic))
+    await rename_group(
+        cluster,
+        plan,
+        create_sender=lambda topic: RedisSender(OverRedis(engine, ADMIN_EXTENSIONS), ADMIN_EXTENSIONS, topic),
+    )
     await groups.delete_groups(cluster, ["billing"])
     assert await list_open_offsets(engine, END, "invoicing") == MANY[1:]
     [lag_row] = await load_lag_rows(cluster, ["invoicing"])
@@ -134,7 +139,7 @@ async def test_a_note_becomes_a_journal_if_the_cluster_rejects_its_length(
     await commit_position(engine, MANY[:3_500], END, "journal")
     settings = Settings(storage_url=valkey.unix_url, offset_metadata_characters_max=metadata_max)
     async with open_engine(settings) as limited_engine:
-        await groups.seek(OverRedis(limited_engine), "billing", {ORDERS: 1})
+        await groups.seek(OverRedis(limited_engine, ADMIN_EXTENSIONS), "billing", {ORDERS: 1})
     commit = (await engine.offsets.fetch("billing"))[ORDERS]
     assert (parse_pointer(1, commit.metadata) is not None) == has_journal
     assert await list_open_offsets(engine, END) == MANY[1:3_500]
@@ -201,7 +206,7 @@ async def test_the_journal_of_a_real_handler_is_counted_and_kept(valkey: Server)
     broken = {f"bad-{number}" for number in range(0, 2_400, 2)}
     keys = [f"bad-{number}" if number % 2 == 0 else f"good-{number}" for number in range(2_400)]
     async with open_engine(Settings(storage_url=valkey.unix_url)) as engine:
-        cluster = OverRedis(engine)
+        cluster = OverRedis(engine, ADMIN_EXTENSIONS)
         first = History(valkey.unix_url, broken)
         async with first.app, asyncio.timeout(60):
             await first.send(keys)

@@ -14,6 +14,7 @@ from redbroker.admin.key_requests import plan_key_request, request_and_wait
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports.problems import waiting_work
 from redbroker.app.handlers import key_reporter
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.security.acls import Operation, ResourceType
 from tests.admin.test_giving_up_outcome import WAIT_S, Shop
@@ -48,7 +49,7 @@ def call(shop: Shop, work: Any) -> Any:
 
     async def connect_and_call() -> Any:
         async with Connection(shop.teams.storage.url) as connection:
-            return await work(OverRedis(connection.engine))
+            return await work(OverRedis(connection.engine, ADMIN_EXTENSIONS))
 
     return asyncio.run(connect_and_call())
 

@@ -10,6 +10,7 @@ from redbroker import Connection
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.service_facts import load_service_facts
 from redbroker.admin.reports.services import build_service_map, load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.reports.service_reports import Flow, ServiceReport, store_report
 from tests.admin.reports.problems import test_left_behind as shop
@@ -33,7 +34,7 @@ async def run(valkey: Server, line: str) -> Result:
 
 
 async def list_problems(connection: Connection) -> list[str]:
-    service_map = await load_service_map(connection.engine, ReportRequest())
+    service_map = await load_service_map(connection.engine, ADMIN_EXTENSIONS, ReportRequest())
     return [f"{problem['severity']} {problem['id']}" for problem in service_map["problems"]]
 
 
@@ -65,7 +66,7 @@ async def test_a_known_lag_is_dismissed_for_the_day(valkey: Server, connection: 
     await run(valkey, "doctor --dismiss behind:billing")
     await commit(connection.engine, 20)
     assert await list_problems(connection) == ["dismissed behind:billing"]
-    facts = await load_service_facts(connection.engine)
+    facts = await load_service_facts(connection.engine, ADMIN_EXTENSIONS)
     tomorrow = facts._replace(now_ms=facts.now_ms + 86_400_000)
     [problem] = build_service_map(tomorrow, [], ReportRequest())["problems"]
     assert problem["severity"] == "warning"

@@ -12,6 +12,7 @@ from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.repeats import check_resend
 from redbroker.admin.reports import catalog
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.interface import require_redis
 from tests.support.servers import Server
 from tests.support.teams import Teams
@@ -50,7 +51,7 @@ class Shop:
         async def is_idle() -> bool:
             engine = require_redis(app.connection.engine)
             await engine.topics.reload()
-            rows = await OverRedis(engine).load_report(catalog.ALL_GROUPS_LAG)
+            rows = await OverRedis(engine, ADMIN_EXTENSIONS).load_report(catalog.ALL_GROUPS_LAG)
             names = {name for name in engine.topics.all() if name.startswith("orders")}
             has_started = len({row["group"] for row in rows}) == 2 and names <= {row["topic"] for row in rows}
             return has_started and all(row["lag"] == 0 for row in rows)
@@ -168,8 +169,8 @@ async def test_a_resend_is_refused_if_a_group_that_was_behind_has_handled_a_rese
 
     await serve(RedBroker(valkey.url), "early", [ValueError()])
     async with Connection(valkey.url) as connection:
-        cluster = OverRedis(connection.engine)
-        await resend(RedisSender(connection, cluster.get_topics()["early.dlq"]), Selection())
+        cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
+        await resend(RedisSender(connection, ADMIN_EXTENSIONS, cluster.get_topics()["early.dlq"]), Selection())
         await serve(RedBroker(valkey.url), "late", [ValueError()] * failure_count)
         await cluster.reload_topics()
         selection = Selection(frozenset([(0, 0)]), only_failed_group=True)

@@ -13,6 +13,7 @@ import pytest
 
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.records.reader import Reader
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli import grep
@@ -166,7 +167,7 @@ async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
             ]
 
         monkeypatch.setattr(engine.log, "read", rejected)
-        reader = Reader(OverRedis(engine), topic, {0: 0, 1: 0})
+        reader = Reader(OverRedis(engine, ADMIN_EXTENSIONS), topic, {0: 0, 1: 0})
         assert await reader.read_records() == await reader.read_records() == []
         [(partition, record)] = await reader.read_records()
         assert (partition, record.value) == (1, b"v")

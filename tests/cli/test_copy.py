@@ -9,6 +9,7 @@ import pytest
 
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.records.reader import Reader
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.copy import BatchWriter
 from redbroker.engine.log.log import Append
@@ -147,5 +148,5 @@ async def test_a_batch_without_a_reply_is_stored_once_and_in_order(
         batches = [build_batch([Record(0, 1, None, b"%d" % number)]) for number in range(12)]
         await writer.store((0, batch) for batch in batches)
         assert writer.count == 12
-        reader = Reader(OverRedis(engine), topic, {0: 0})
+        reader = Reader(OverRedis(engine, ADMIN_EXTENSIONS), topic, {0: 0})
         assert [record.value for _, record in await reader.read_records()] == [b"%d" % number for number in range(12)]

@@ -13,6 +13,7 @@ from redbroker.admin import letter_closers
 from redbroker.admin.dead_letters import letters as dead_letters
 from redbroker.admin.dead_letters import resending, senders
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.log.log import Append, Read, ReadResult
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.command import as_json, command, failure
@@ -78,7 +79,9 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
 
     async def is_dead(app: RedBroker) -> bool:
         topic = app.connection.engine.topics.all()["visits.dlq"]
-        return (await dead_letters.count_dead_letters(OverRedis(app.connection.engine), topic))[0] == 1
+        return (await dead_letters.count_dead_letters(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), topic))[
+            0
+        ] == 1
 
     async def is_handled(_: RedBroker) -> bool:
         return bool(handled)
@@ -283,12 +286,14 @@ def test_ctrl_c_repeats_nothing(bury: Any, storage: Server, monkeypatch: pytest.
         async with Connection(storage.unix_url) as connection:
             engine = connection.engine
             topic = engine.topics.all()["dead"]
-            work = asyncio.create_task(resending.resend(senders.RedisSender(connection, topic), resending.Selection()))
+            work = asyncio.create_task(
+                resending.resend(senders.RedisSender(connection, ADMIN_EXTENSIONS, topic), resending.Selection())
+            )
             await writing.wait()
             work.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await work
-            assert await dead_letters.count_dead_letters(OverRedis(engine), topic) == (50, 100)
+            assert await dead_letters.count_dead_letters(OverRedis(engine, ADMIN_EXTENSIONS), topic) == (50, 100)
 
     asyncio.run(interrupted())
     assert command("dlq", "resend", "dead", "--all", "--yes").out == "resent 50 records: 50 to orders\n"

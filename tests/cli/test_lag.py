@@ -11,6 +11,7 @@ import pytest
 
 from redbroker.admin.lag import load_lag_rows
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.cli.lag import parse_limit, render
@@ -93,7 +94,7 @@ async def test_a_topic_with_an_unreadable_partition_has_no_lag_but_an_error(
             return [silent if at[1] else each for at, each in zip(partitions, found, strict=True)]
 
         monkeypatch.setattr(engine.status, "try_partitions", partly)
-        rows = await load_lag_rows(OverRedis(engine), ["stats"])
+        rows = await load_lag_rows(OverRedis(engine, ADMIN_EXTENSIONS), ["stats"])
     assert [(row["lag"], row["lag_s"]) for row in rows] == [(None, None)] * 2
     make_console().print(render(rows))
     assert "visits of stats: REQUEST_TIMED_OUT: Redis is silent." in capsys.readouterr().out

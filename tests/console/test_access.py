@@ -241,19 +241,18 @@ def test_with_few_permissions_no_error_names_a_server() -> None:
 
 
 def test_the_change_of_a_topic_names_no_application_of_others(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def descriptions(*_: Any) -> dict[str, bytes]:
-        return {"payroll": b""}
-
-    def applications(*_: Any) -> list[Any]:
-        part = SimpleNamespace(topics=["orders"], stores=["sums"])
-        return [SimpleNamespace(id="payroll", parts=[part], operations=lambda: [SimpleNamespace(topic="orders")])]
+    async def applications(*_: Any) -> list[Any]:
+        return [
+            SimpleNamespace(
+                name="payroll", internal_topics=set(), topics_with_state={"orders"}, topics_in_topology={"orders"}
+            )
+        ]
 
     async def fill(connection: Connection) -> None:
         await connection.engine.topics.create("orders", 1)
         await allow(connection, "orders", ResourceType.TOPIC, Operation.ALL)
 
-    monkeypatch.setattr("redbroker.admin.reports.topics.load_descriptions", descriptions)
-    monkeypatch.setattr("redbroker.features.streams.admin.overviews._select_reading", applications)
+    monkeypatch.setattr("redbroker.admin.reports.topics.load_reading_applications", applications)
     with running_console(valkey.url, secret="s", acls=True) as site:
         site.run(fill)
         wait_until(lambda: as_alice(site, "GET", "/topics/orders/change").status_code == 200)

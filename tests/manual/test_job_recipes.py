@@ -11,6 +11,7 @@ import pytest
 
 from redbroker import RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from tests.features.jobs.app.sets.test_keeper import redrive
 from tests.manual import test_queues_page as page
 from tests.manual.test_queues_page import URL, read_blocks, run_blocks
@@ -113,7 +114,9 @@ async def test_one_redrive_finishes_a_set_after_a_member_has_failed(valkey: Serv
     async def has_final_job_failed() -> bool:
         status = await job_set.final.status()
         if status.state == "retrying":  # skip its backoff
-            await OverRedis(names["app"].connection.engine).change_queue("documents", "run", status.id)
+            await OverRedis(names["app"].connection.engine, ADMIN_EXTENSIONS).change_queue(
+                "documents", "run", status.id
+            )
         return status.state == "failed"
 
     async with names["app"]:

@@ -15,6 +15,7 @@ import orjson
 
 from redbroker import Connection, Job, JobError, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.features.jobs.admin import queues
 from redbroker.features.jobs.storage.listing import STATES, list_jobs
@@ -108,7 +109,7 @@ async def function_operates(place: Place) -> None:
     """Cancel and start jobs by their names in the lists, and pause the queue for a moment."""
     async with Connection(place.storage, replicas=1) as connection:
         # by a process that was killed
-        cluster = OverRedis(connection.engine)
+        cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
         may_be_paused = True
         while may_be_paused or not place.stop.is_set():
             await asyncio.sleep(random.uniform(0, 2 * OPERATE_S))
@@ -144,7 +145,7 @@ async def describe_jobs(storage: str, history: History, ids: dict[str, str]) -> 
     """End the schedule, and write down the status of each job, the counts and the lists. `ids`: by value."""
     app, _ = declared(storage, history)
     async with app.sending(), Connection(storage, replicas=1) as connection:
-        await queues.cancel_job(cluster := OverRedis(connection.engine), FUNCTIONS, "tick")
+        await queues.cancel_job(cluster := OverRedis(connection.engine, ADMIN_EXTENSIONS), FUNCTIONS, "tick")
         await asyncio.sleep(1)
         for value, id in ids.items():
             status = await app.job(id).status()

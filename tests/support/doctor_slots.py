@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from redbroker.admin.doctor.findings import Finding, examine
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
@@ -72,7 +73,7 @@ async def assert_whole_and_writable(cluster: Cluster, engine: Engine, topic: Top
 
 async def find(url: str, words: str) -> list[Finding]:
     """Return the findings whose sentence has these words."""
-    _, findings = await examine(Settings(storage_url=url), EXTENSIONS)
+    _, findings = await examine(Settings(storage_url=url), EXTENSIONS, ADMIN_EXTENSIONS)
     return [finding for finding in findings if words in finding.sentence]
 
 

@@ -14,6 +14,7 @@ from redbroker import Producer, RedBroker, outbox_tables
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.declarations import KAFKA_CLIENT, NO_APP, NO_TOPIC, load_declarations
 from redbroker.app.shapes.shape import decode_shape, list_fields
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.engine.reports.service_reports import Flow, ServiceReport
@@ -66,7 +67,7 @@ def build_app(server: Server, value: Any, service: str = "billing", group: str =
 
 async def load(engine: Engine, role: str, topic: str = "orders") -> set[tuple[str, ...]]:
     """Return the service or group of each row, with its fields or its reason."""
-    report = await load_declarations(engine, ReportRequest(options={"topics": topic}))
+    report = await load_declarations(engine, ADMIN_EXTENSIONS, ReportRequest(options={"topics": topic}))
     rows: set[tuple[str, ...]] = set()
     for row in report["declarations"]:
         if row["role"] == role:
@@ -182,7 +183,9 @@ async def test_events_jobs_and_streams(valkey: Server, engine: Engine) -> None:
     async with app:
         await resize.options(priority="high").send(1)
         await asyncio.sleep(LOOK_S)
-    report = await load_declarations(engine, ReportRequest(options={"topics": "orders,work,prices,copies,missing"}))
+    report = await load_declarations(
+        engine, ADMIN_EXTENSIONS, ReportRequest(options={"topics": "orders,work,prices,copies,missing"})
+    )
     assert [(row["topic"], row["role"], row["tags"]) for row in report["declarations"]] == [
         ("copies", "send", []),
         ("orders", "read", ["paid"]),

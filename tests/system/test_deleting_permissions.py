@@ -10,6 +10,7 @@ import pytest
 from redbroker import RedBroker, TopicPartition
 from redbroker.admin import topics
 from redbroker.admin.remote.through_port import ThroughPort
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.settings.config import Settings
 from tests.support.secure_servers import PASSWORDS
@@ -39,7 +40,7 @@ def build_app(teams: Teams, user: str) -> RedBroker:
 
 def open_cluster(teams: Teams, user: str) -> AbstractAsyncContextManager[ThroughPort]:
     settings = Settings(bootstrap_server=teams.servers.addresses["sasl_ssl"], **build_login(teams, user))
-    return ThroughPort.open(settings, lambda: PASSWORDS[user])
+    return ThroughPort.open(settings, ADMIN_EXTENSIONS, lambda: PASSWORDS[user])
 
 
 def create_queue(teams: Teams, name: str) -> None:

@@ -11,6 +11,7 @@ import pytest
 from redbroker import RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.interface import require_redis
 from tests.admin.dead_letters.test_reruns import Service, bury, create_with_record, running, succeed
 from tests.support.command import as_json, command
@@ -62,7 +63,7 @@ class Shop:
         async def is_idle() -> bool:
             engine = require_redis(billing.connection.engine)
             await engine.topics.reload()
-            rows = await OverRedis(engine).load_report(catalog.ALL_GROUPS_LAG)
+            rows = await OverRedis(engine, ADMIN_EXTENSIONS).load_report(catalog.ALL_GROUPS_LAG)
             names = set(engine.topics.all()) & {"orders", "orders.billing.retry-0"}
             has_started = len({row["group"] for row in rows}) == 2 and names <= {row["topic"] for row in rows}
             return has_started and all(row["lag"] == 0 for row in rows)

@@ -19,6 +19,7 @@ from redbroker.admin.dead_letters.resend_plan import plan_resend
 from redbroker.admin.dead_letters.resending import Selection
 from redbroker.admin.over_redis import OverRedis
 from redbroker.app.testing.app_test import AppTest
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.retry_topics import KEPT_HEADER
 from redbroker.features.streams.declare.stream import Stream
 from redbroker.features.streams.declare.table import Table
@@ -145,7 +146,7 @@ class Program:
 
 
 async def read_open_letters(test: AppTest) -> list[DeadLetter]:
-    cluster = OverRedis(test.engine)
+    cluster = OverRedis(test.engine, ADMIN_EXTENSIONS)
     topic = cluster.get_topics()["dead"]
     closed = await load_closed_offsets(cluster, topic)
     span = await resolve_span(cluster, topic, positions=())
@@ -162,7 +163,7 @@ def select_records(results: Results, names: set[str]) -> Results:
 
 
 async def resend_as_previewed(program: Program, test: AppTest, selection: Selection) -> int:
-    cluster = OverRedis(test.engine)
+    cluster = OverRedis(test.engine, ADMIN_EXTENSIONS)
     preview = await plan_resend(cluster, cluster.get_topics()["dead"], selection)
     outcome = await resent(program.app, test, selection)
     assert (preview.targets, preview.merged_count) == (outcome.sent, outcome.merged_count)

@@ -25,6 +25,7 @@ from redbroker.admin.trace import evidence
 from redbroker.admin.trace.lines import Line, Outcome
 from redbroker.admin.trace.timeline import build_timeline
 from redbroker.app.handlers.commit import finished_retries
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from tests.admin.trace.ledger import UNFINISHED, Ledger, Work
 from tests.admin.trace.tracing import search_all, trace
 from tests.support.repetitions import seeds
@@ -115,7 +116,7 @@ class Shop:
 
     @property
     def cluster(self) -> OverRedis:
-        return OverRedis(self.sender.connection.engine)
+        return OverRedis(self.sender.connection.engine, ADMIN_EXTENSIONS)
 
     # --- services ---------------------------------------------------------------------------------------------------
 
@@ -222,7 +223,7 @@ class Shop:
             return
         await self.repair()  # so that repairs wait, and are moved
         plan = await plan_rename(self.cluster, old, new)
-        await rename_group(self.cluster, plan, partial(RedisSender, self.sender.connection))
+        await rename_group(self.cluster, plan, partial(RedisSender, self.sender.connection, ADMIN_EXTENSIONS))
         self.services[new] = replace(self.services.pop(old), group=new)
         for works in self.ledger.works.values():
             if old in works:
@@ -252,7 +253,9 @@ class Shop:
             self.ledger.note_change()
 
     def _open_sender(self, outcome: Outcome) -> RedisSender:
-        return RedisSender(self.sender.connection, self.cluster.get_topics()[outcome.dead_letter.topic])
+        return RedisSender(
+            self.sender.connection, ADMIN_EXTENSIONS, self.cluster.get_topics()[outcome.dead_letter.topic]
+        )
 
     async def _dismiss(self, line: Line, outcome: Outcome) -> None:
         sender = self._open_sender(outcome)
@@ -327,7 +330,7 @@ class Shop:
 
     async def check_while_running(self) -> None:
         """A trace may lag behind, but each end that it shows was true at some moment while it was made."""
-        cluster = SlowCluster(self.sender.connection.engine)
+        cluster = SlowCluster(self.sender.connection.engine, ADMIN_EXTENSIONS)
         cluster.draw = random.Random(self.draw.random())
         while True:
             key = await self.changed_keys.get()

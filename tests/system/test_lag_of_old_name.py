@@ -5,6 +5,7 @@ import pytest
 from redbroker import Connection, RedBroker
 from redbroker.admin.lag import load_lag_rows
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.broker.metrics.cluster import write_groups
 from redbroker.cli.lag import render_folded
 from redbroker.cli.output import make_console
@@ -24,7 +25,7 @@ async def test_the_old_name_has_no_lag_until_it_reads_again(valkey: Server, caps
         engine = require_redis(connection.engine)
 
         async def load_lags() -> list[tuple[str, int | None, str | None]]:
-            rows = await load_lag_rows(OverRedis(engine), ["old", "new"])
+            rows = await load_lag_rows(OverRedis(engine, ADMIN_EXTENSIONS), ["old", "new"])
             return [(row["group"], row["lag"], row.get("renamed_to")) for row in rows if row["topic"] == "fees"]
 
         async with service.build("new", "old") as app:
@@ -36,7 +37,7 @@ async def test_the_old_name_has_no_lag_until_it_reads_again(valkey: Server, caps
             await service.send(sender)
         assert await load_lags() == [("new", 1, None), ("old", 0, "new")]
 
-        make_console().print(render_folded(await load_lag_rows(OverRedis(engine), ["old"])))
+        make_console().print(render_folded(await load_lag_rows(OverRedis(engine, ADMIN_EXTENSIONS), ["old"])))
         assert "The group old was renamed to new." in capsys.readouterr().out
         text = Text()
         write_groups(text, {"old": (await engine.lags.read(["old"]))[0]}, kafka_names=True)

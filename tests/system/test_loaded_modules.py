@@ -199,6 +199,23 @@ asyncio.run(main())
     run_program(APP + program, valkey.url)
 
 
+def test_an_admin_client_loads_jobs_only_for_a_queue(valkey: Server) -> None:
+    program = """
+from redbroker import Admin
+async def main():
+    async with Admin(sys.argv[1]) as admin:
+        await admin.create_topic("work", if_not_exists=True)
+        await admin.add_partitions("work", 64)
+        await admin.delete_topic("work")
+asyncio.run(main())
+"""
+    assert not list_features(list_loaded_modules(program, valkey))
+
+    list_loaded_modules(f"{JOB}divide.blocking.send(1)", valkey)  # it creates the queue `work`
+    features = list_features(list_loaded_modules(program, valkey))
+    assert {name.split(".")[2] for name in features[1:]} == {"jobs"}  # the first is the package of all features
+
+
 def test_a_fork_waits_for_a_late_import_in_another_thread(tmp_path: Path) -> None:
     slow_module = "import __main__, logging, time; __main__.began.set(); time.sleep(0.2); log = logging.getLogger('a')"
     (tmp_path / "slow.py").write_text(slow_module)

@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from redbroker import Producer, RedBroker, Retry, outbox_tables
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine import Engine
 from redbroker.engine.reports import service_reporter
 from redbroker.engine.reports.outage_reports import ReportedOutage, encode_report
@@ -53,7 +54,7 @@ async def wait_for_map(engine: Engine, is_expected: Callable[[Any], object], tim
 
     async def load_and_check() -> object:
         await asyncio.sleep(0.25)  # the services share this event loop, and must keep their rates
-        maps.append(await load_service_map(engine, ReportRequest()))
+        maps.append(await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))
         return is_expected(maps[-1])
 
     with contextlib.suppress(TimeoutError):
@@ -180,7 +181,7 @@ async def test_a_stopped_service_is_shown_with_its_work(valkey: Server, engine: 
     async with Producer(valkey.url) as producer:
         await producer.send("orders", b"2", timestamp_ms=int(time.time() - 100) * 1000)
         await producer.send("mails", b"3")
-    stopped = await load_service_map(engine, ReportRequest())
+    stopped = await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest())
     service = index_rows(stopped["services"])["billing"]
     assert (service["state"], service["health"], service["processes"]) == ("stopped", "stopped", [])
     links = index_links(stopped)
@@ -208,14 +209,14 @@ async def test_an_outbox_that_was_behind_stays_until_it_is_sent(valkey: Server, 
             outbox.add(db, orders, "behind it", key="ann")
         await wait_for_map(engine, lambda service_map: list_outboxes(service_map) == [(2, 1, "lags")])
     valkey.command("DEL", "rb:{meta}:activity_processes", "rb:{meta}:activity_processes_times")
-    assert list_outboxes(await load_service_map(engine, ReportRequest())) == [(2, 1, "stopped")]
+    assert list_outboxes(await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest())) == [(2, 1, "stopped")]
 
     with database.begin() as db:
         db.execute(sa.text("DELETE FROM redbroker_outbox WHERE retry_ms IS NOT NULL"))
     async with shop:
         await wait_for_map(engine, lambda service_map: list_outboxes(service_map) == [(0, 0, "fine")])
     valkey.command("DEL", "rb:{meta}:activity_processes", "rb:{meta}:activity_processes_times")
-    assert (await load_service_map(engine, ReportRequest()))["services"] == []
+    assert (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))["services"] == []
     database.dispose()
 
 
@@ -245,7 +246,9 @@ async def test_the_last_report_has_the_runners_that_began_after_the_first(
 
     async with app:
         pass
-    assert ("mailer", "reads", "mails") in index_links(await load_service_map(engine, ReportRequest()))
+    assert ("mailer", "reads", "mails") in index_links(
+        await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest())
+    )
 
 
 @pytest.mark.usefixtures("quick_reports")
@@ -276,7 +279,7 @@ async def test_a_member_counts_with_its_outage_until_its_session_ends(valkey: Se
     assert [process["name"] for process in service_map["services"][0]["processes"]] == ["pod:7"]
 
     valkey.command("ZADD", "rb:{g:mails}:beats", 1, "ann")  # it was killed, and no worker removes it
-    assert (await load_service_map(engine, ReportRequest()))["services"] == []
+    assert (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))["services"] == []
 
 
 # --- through a worker -------------------------------------------------------------------------------------------------

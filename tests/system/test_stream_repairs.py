@@ -17,6 +17,7 @@ from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.dead_letters.siblings import REPEATS_RESULTS
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.repeats import check_resend
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.features.streams.run.tasks import dead_letters
 from redbroker.wire.partitioner import choose_partition
@@ -35,8 +36,8 @@ def app(valkey: Server) -> RedBroker:
 
 
 async def resend_and_settle(app: RedBroker, selection: Selection) -> ResendOutcome:
-    letters = OverRedis(app.connection.engine).get_topics()["dead"]
-    outcome = await resend(RedisSender(app.connection, letters), selection)
+    letters = OverRedis(app.connection.engine, ADMIN_EXTENSIONS).get_topics()["dead"]
+    outcome = await resend(RedisSender(app.connection, ADMIN_EXTENSIONS, letters), selection)
     await asyncio.sleep(SETTLE_S)
     return outcome
 
@@ -50,7 +51,7 @@ async def test_a_record_that_a_join_keeps_is_not_sent_without_a_warning(app: Red
         await app.send("one", "x", key="ann")
         await app.send("two", 1, key="ann")
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         lines = (await trace(cluster, "ann")).lines
         rows = [row.plain for line in lines for row in _render_outcome(line, line.outcomes[0], group_chars=0)]
         assert sum("Results can come twice" in row for row in rows) == 1
@@ -71,7 +72,7 @@ async def test_a_part_that_fails_again_is_a_dead_letter_of_its_original(app: Red
     async with app:
         await app.send("in", "to be", key="ann", headers=[("rb-origin", b"in/0/7/0")])
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         correction = Selection(FIRST, again=True, corrected=b"to see")
         findings = await check_resend(cluster, cluster.get_topics()["dead"], correction, may_read=cluster.is_readable)
         assert any("Results can come twice" in note for note in findings.notes)
@@ -98,7 +99,7 @@ async def test_a_resend_says_that_the_record_counts_in_a_later_window(app: RedBr
         sent_ms = time.time_ns() // 1_000_000 - 3_600_000
         await app.send("in", "tea", key="ann", timestamp_ms=sent_ms)
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         [line] = (await trace(cluster, "ann")).lines
         assert "at the time of the resend" in line.outcomes[0].repair_warning
         findings = await check_resend(cluster, cluster.get_topics()["dead"], Selection(), may_read=cluster.is_readable)
@@ -117,7 +118,7 @@ async def test_the_failed_parts_of_a_row_are_resent_alone(app: RedBroker) -> Non
     async with app:
         await app.send("in", "to be or", key="ann")
         await asyncio.sleep(SETTLE_S)
-        [line] = (await trace(OverRedis(app.connection.engine), "ann")).lines
+        [line] = (await trace(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), "ann")).lines
         shown = " ".join(row.plain for row in _render_outcome(line, line.outcomes[0], group_chars=0))
         assert "only the part" in shown
         assert "all groups" not in shown
@@ -148,7 +149,7 @@ async def test_the_preview_leaves_out_a_dead_letter_whose_topic_is_deleted(app: 
     async with app:
         failure = {"redbroker-attempt": "1", "redbroker-group": "app", "redbroker-origin": "gone/0/0/0"}
         await app.send("dead", b"tea", headers=failure)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         preview = await plan_resend(cluster, cluster.get_topics()["dead"], Selection())
         outcome = await resend_and_settle(app, Selection())
     assert not preview.targets
@@ -160,7 +161,7 @@ async def test_a_record_of_an_internal_topic_is_not_done(app: RedBroker) -> None
     async with app:
         await app.send("in", 0, key="ann")
         await asyncio.sleep(SETTLE_S)
-        lines = (await trace(OverRedis(app.connection.engine), "ann")).lines
+        lines = (await trace(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), "ann")).lines
     assert sorted([outcome.state for outcome in line.outcomes] for line in lines) == [[], ["dead"]]
 
 
@@ -176,7 +177,7 @@ async def test_a_part_is_refused_if_its_internal_topic_is_no_longer_read(app: Re
     redeployed.stream("in", partitions=1, dlq="dead").flat_map(str.split).map(seen.append)
     async with redeployed:
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(redeployed.connection.engine)
+        cluster = OverRedis(redeployed.connection.engine, ADMIN_EXTENSIONS)
         preview = await plan_resend(cluster, cluster.get_topics()["dead"], Selection())
         outcome = await resend_and_settle(redeployed, Selection())
         assert (preview.targets, preview.skipped) == (outcome.sent, outcome.skipped)
@@ -205,7 +206,7 @@ async def test_a_whole_record_repairs_its_failed_part(app: RedBroker, is_part_fi
     async with app:
         await app.send("in", "to be", key="ann")
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         letters = cluster.get_topics()["dead"]
         first_alone = await plan_resend(cluster, letters, Selection(FIRST))
         assert ("in" not in first_alone.targets) == is_part_first
@@ -228,7 +229,7 @@ async def test_a_row_that_cannot_leave_its_group_is_not_offered_as_repairable(ap
         await asyncio.sleep(SETTLE_S)
         await app.send("rows", None, key="ann")
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         outcomes = [outcome for line in (await trace(cluster, "ann")).lines for outcome in line.outcomes]
         [dead] = [outcome for outcome in outcomes if outcome.state == "dead"]
         assert "reset the application" in dead.repair_warning
@@ -254,13 +255,13 @@ async def test_a_failed_result_without_its_record_is_named_until_it_is_dismissed
         await app.send("in", 1, key="ann", timestamp_ms=now_ms - 180_000)
         await app.send("in", 1, key="ben", timestamp_ms=now_ms)
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         [note] = (await trace(cluster, "ann")).notes
         assert "`redbroker dlq show dead " in note
 
         letters = cluster.get_topics()["dead"]
         span = await resolve_span(cluster, letters, positions=())
-        await dismiss(RedisSender(app.connection, letters), span, is_selected=lambda letter: True)
+        await dismiss(RedisSender(app.connection, ADMIN_EXTENSIONS, letters), span, is_selected=lambda letter: True)
         assert not (await trace(cluster, "ann")).notes
 
 
@@ -309,7 +310,7 @@ async def test_a_record_that_changes_its_partition_is_warned_of(app: RedBroker) 
     app.stream("in", partitions=4, dlq="dead").map(int).to("out")
     hashed_partitions = {choose_partition(b"ann", 4), zlib.crc32(b"ann") % 4}
     async with app, Producer(app.connection) as producer:
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         for offset, partition in enumerate(range(4)):
             await producer.send("in", b"x", key=b"ann", partition=partition)
             await asyncio.sleep(SETTLE_S)
@@ -330,7 +331,7 @@ async def test_parts_are_counted_and_give_no_advice_to_dismiss_the_letter_of_a_h
     async with app:
         await app.send("in", "1 or not", key="ann")
         await asyncio.sleep(SETTLE_S)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         [line] = [line for line in (await trace(cluster, "ann")).lines if line.origin.topic == "in"]
         details = {outcome.group: outcome.detail for outcome in line.outcomes}
         assert details["app"].startswith("2 of its parts have failed")

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from redbroker import Connection, Producer, RedBroker, outbox_tables
 from redbroker.admin.reports.problem_list import load_problems
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base import troubles
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer import partition_queue
@@ -62,7 +63,7 @@ def nearly_full(server: Server) -> contextlib.AbstractContextManager[None]:
 
 async def list_problems(connection: Connection) -> list[Any]:
     engine = require_redis(connection.engine)
-    return await load_problems(engine, LogSurvey(engine.log, engine.status))
+    return await load_problems(engine, ADMIN_EXTENSIONS, LogSurvey(engine.log, engine.status))
 
 
 async def wait_for_problem(connection: Connection, words: str) -> Any:

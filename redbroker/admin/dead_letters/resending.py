@@ -23,7 +23,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.admin import wiring
 from redbroker.admin.dead_letters.failed_parts import extract_failed_part
 from redbroker.admin.dead_letters.lease import hold_lease
 from redbroker.admin.dead_letters.letters import (
@@ -365,7 +364,8 @@ class _ResendRun:
             self._outcome.skipped[reason] += 1
             return
         copy = copy._replace(siblings=self._planner.take_siblings(step))
-        if wiring.job_resending.is_final_job(dead_letter.record) and len(self._final_jobs) < FINAL_JOBS_MAX:
+        jobs = self._sender.cluster.extensions.job_resender
+        if jobs.is_final_job(dead_letter.record) and len(self._final_jobs) < FINAL_JOBS_MAX:
             self._final_jobs.append(copy)
         else:
             self.chunk.append(copy)

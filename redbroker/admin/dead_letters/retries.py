@@ -16,7 +16,6 @@ from redbroker.engine.groups.lag import find_first_unread_offset
 
 if TYPE_CHECKING:
     from redbroker.client.failure_headers import History
-    from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
 RETRY_TOPIC = re.compile(r".+\.retry-[0-9]+")
@@ -39,17 +38,18 @@ class WaitingRetries(NamedTuple):
     """Members of the group. Without any, the records wait until an app of the group starts."""
 
 
-async def find_waiting_retries(engine: Engine) -> list[WaitingRetries]:
+async def find_waiting_retries(cluster: OverRedis) -> list[WaitingRetries]:
     """Return a summary of each retry topic that has unread records, sorted by name."""
-    topics = [topic for name, topic in sorted(engine.topics.all().items()) if RETRY_TOPIC.fullmatch(name)]
+    topics = [topic for name, topic in sorted(cluster.get_topics().items()) if RETRY_TOPIC.fullmatch(name)]
     summaries: list[WaitingRetries | None] = []
     for chunk in split_into_chunks(topics, TOPICS_AT_ONCE):
-        summaries += await asyncio.gather(*(_summarize_topic(engine, topic) for topic in chunk))
+        summaries += await asyncio.gather(*(_summarize_topic(cluster, topic) for topic in chunk))
     return [summary for summary in summaries if summary]
 
 
-async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | None:
+async def _summarize_topic(cluster: OverRedis, topic: Topic) -> WaitingRetries | None:
     """Return what waits in a retry topic, or None if nothing does. The headers of its last records name its group."""
+    engine = cluster.engine
     partitions = range(topic.partitions)
     results = await engine.log.bounds([(topic, partition) for partition in partitions])
     logs = [value_or_raise(result) for result in results]
@@ -58,7 +58,7 @@ async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | Non
         for partition, log in enumerate(logs)
         if log.high_watermark > log.log_start_offset
     }
-    newest_histories = await _read_histories(engine, topic, last_offsets, step=-1)
+    newest_histories = await _read_histories(cluster, topic, last_offsets, step=-1)
     if not newest_histories:
         return None
 
@@ -73,14 +73,14 @@ async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | Non
         end = ends[key.partition]
         open_records[key.partition] = await engine.positions.load_open(group_name, key, commit, start, end)
     rest_starts = {partition: records.rest_start for partition, records in open_records.items()}
-    rest_counts = await count_records_between(OverRedis(engine), topic, rest_starts, ends)
+    rest_counts = await count_records_between(cluster, topic, rest_starts, ends)
     unread_count = sum(rest_counts.values()) + sum(records.listed_count for records in open_records.values())
     if not unread_count:
         return None
 
     starts = {partition: records.first_offset for partition, records in open_records.items()}
     first_unread_offsets = {partition: start for partition, start in starts.items() if start < ends[partition]}
-    oldest_histories = await _read_histories(engine, topic, first_unread_offsets, step=1)
+    oldest_histories = await _read_histories(cluster, topic, first_unread_offsets, step=1)
     group = await engine.groups.get(group_name)
     return WaitingRetries(
         topic=topic.name,
@@ -94,7 +94,7 @@ async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | Non
 
 
 async def _read_histories(
-    engine: Engine, topic: Topic, offsets: Mapping[int, int], *, step: Literal[1, -1]
+    cluster: OverRedis, topic: Topic, offsets: Mapping[int, int], *, step: Literal[1, -1]
 ) -> list[History]:
     """Return the retry history of the record at an offset of each partition. Unreadable ones are left out.
 
@@ -102,7 +102,7 @@ async def _read_histories(
     """
     histories = []
     for partition, offset in offsets.items():
-        record = await read_nearest_record(OverRedis(engine), topic, partition, offset, step)
+        record = await read_nearest_record(cluster, topic, partition, offset, step)
         if record:
             histories.append(parse_history(ConsumerRecord(topic.name, partition, *record)))
     return histories

@@ -1,11 +1,12 @@
 """Sends dead letters, and stores which were sent: over Redis, or through the Kafka port."""
 
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from redbroker.admin import wiring
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.dead_letters.partitions import choose_resend_partition
 from redbroker.admin.letter_closers import LetterCloser, PortLetterCloser, RedisLetterCloser
+from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.remote.producer import PortProducer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.producer.producer import Producer
@@ -14,6 +15,7 @@ from redbroker.engine.interface import require_redis
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
     from redbroker.admin.dead_letters.letters import DeadLetter
+    from redbroker.admin.extensions import AdminExtensions
     from redbroker.admin.remote.through_port import ThroughPort
     from redbroker.client.connection import Connection
     from redbroker.engine.metadata.topic import Topic
@@ -32,8 +34,10 @@ class Sender(LetterCloser, Protocol):
 class RedisSender(RedisLetterCloser):
     """A `Sender` with the SDK's producer."""
 
-    def __init__(self, connection: Connection, topic: Topic, caller: Caller | None = None) -> None:
-        super().__init__(require_redis(connection.engine), topic, caller)
+    def __init__(
+        self, connection: Connection, extensions: AdminExtensions, topic: Topic, caller: Caller | None = None
+    ) -> None:
+        super().__init__(OverRedis(require_redis(connection.engine), extensions, caller), topic)
         self.producer = Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
 
     async def send(self, dead_letter: DeadLetter) -> str:
@@ -48,10 +52,14 @@ class RedisSender(RedisLetterCloser):
         topic = await engine.topics.find(history.topic)
         if topic is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {history.topic}")
-        if wiring.job_resending.has_stored_state(record):
-            return await wiring.job_resending.send_over_redis(engine, self.producer, dead_letter, record, topic)
         partition = choose_resend_partition(dead_letter, topic)
-        await self.producer.send(topic.name, record.value, key=record.key, headers=record.headers, partition=partition)
+        append = partial(
+            self.producer.send, topic.name, record.value, key=record.key, headers=record.headers, partition=partition
+        )
+        jobs = self.cluster.extensions.job_resender
+        if jobs.has_stored_state(record):
+            return await jobs.resend_over_redis(engine, topic, record, history, append)
+        await append()
         return ""
 
 
@@ -69,9 +77,10 @@ class PortSender(PortLetterCloser):
         needs its old id, under which its result is stored. So such a job is not sent.
         """
         record = dead_letter.record._replace(headers=dead_letter.headers)
-        if wiring.job_resending.is_unique(record):
-            return await wiring.job_resending.send_unique_through_port(self.cluster, dead_letter, record)
-        topic_name = dead_letter.history.topic
-        partition = choose_resend_partition(dead_letter, self.cluster.get_topics()[topic_name])
-        await self.producer.send(topic_name, record.value, key=record.key, headers=record.headers, partition=partition)
+        topic = self.cluster.get_topics()[dead_letter.history.topic]
+        jobs = self.cluster.extensions.job_resender
+        if jobs.is_unique(record):
+            return await jobs.resend_through_port(self.cluster.connection, topic, record, dead_letter.history)
+        partition = choose_resend_partition(dead_letter, topic)
+        await self.producer.send(topic.name, record.value, key=record.key, headers=record.headers, partition=partition)
         return ""

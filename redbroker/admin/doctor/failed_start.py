@@ -6,12 +6,13 @@ from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.problem_rows import Problem, build_problem, sort_problems
 from redbroker.admin.reports.problems.open_slots import OpenSlot
 from redbroker.admin.reports.problems.storage import find_storage_problems
-from redbroker.admin.reports.problems.storage_state import WAIT_S, Master, StorageState, load_voters
+from redbroker.admin.reports.problems.storage_state import WAIT_S, Master, StorageState
 from redbroker.engine.health.rejections import CLOSED_IN_HANDSHAKE, REJECTIONS, find_connection_rejection
 from redbroker.engine.health.status import ClusterStatus
 from redbroker.engine.storage_url import format_storage_name
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.base.errors import KafkaError
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
@@ -20,7 +21,9 @@ UNREACHABLE = ("No Redis master can be reached", " is unreachable", "LOADING")
 """What the errors of a start say if Redis is down or loading. Their codes are also those of other failures."""
 
 
-async def load_server_problems(storage: Storage, settings: Settings, failure: KafkaError) -> list[Problem]:
+async def load_server_problems(
+    storage: Storage, extensions: ReportExtensions, settings: Settings, failure: KafkaError
+) -> list[Problem]:
     """Return what the servers show without an engine. If that explains nothing, the `failure` is the problem."""
     rejections = await storage.rejections(WAIT_S)
     masters = []
@@ -30,7 +33,7 @@ async def load_server_problems(storage: Storage, settings: Settings, failure: Ka
         masters.append(Master(address, replies=status is not None, rejects=rejects, expected=expected))
     sources = await storage.find_stalled_slots(WAIT_S)
     open_slots = [OpenSlot(slot, source) for slot, source in sources.items()]
-    _, voters = await load_voters(storage, settings)
+    voters = await extensions.load_voters(storage, settings)
     state = StorageState(masters=masters, open_slots=open_slots, voters=voters, is_redis_cluster=storage.cluster)
     problems = find_storage_problems(state, ReportRequest())
     if not any(problem["severity"] == "critical" for problem in problems):

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 
-from redbroker.admin import wiring
 from redbroker.admin.doctor.exposure import RENEWAL_FIX, check_workers
 from redbroker.admin.doctor.failed_start import load_server_problems
 from redbroker.admin.doctor.full_memory import is_about_memory, name_largest_parts
@@ -33,6 +32,7 @@ from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.storage_url import format_storage_name
 
 if TYPE_CHECKING:
+    from redbroker.admin.extensions import AdminExtensions
     from redbroker.engine.metadata.durability import Durability
     from redbroker.settings.config import Settings
 
@@ -77,7 +77,12 @@ class StorageFacts(TypedDict):
 
 
 async def examine(
-    settings: Settings, extensions: Extensions, *, uses_bucket: bool = True, finds_problems: bool = False
+    settings: Settings,
+    engine_extensions: Extensions,
+    extensions: AdminExtensions,
+    *,
+    uses_bucket: bool = True,
+    finds_problems: bool = False,
 ) -> tuple[StorageFacts, list[Finding]]:
     """Check Redis and the workers. Return facts about the storage, and the findings, risks first.
 
@@ -87,24 +92,24 @@ async def examine(
     settings = settings.model_copy(update={"strict": False})  # strict stops at the first risk
     facts: StorageFacts = {"storage": format_storage_name(settings.storage_url)}
     try:
-        async with Engine.open(settings, extensions) as engine:
+        async with Engine.open(settings, engine_extensions) as engine:
             _add_engine_facts(facts, engine)
             findings = await _check_cluster(engine, settings)
-            bucket_url, tier_findings = await wiring.tier_findings.check_tier(engine, uses_bucket=uses_bucket)
+            bucket_url, tier_findings = await extensions.check_tier(engine, uses_bucket=uses_bucket)
             if bucket_url:
                 facts["bucket"] = bucket_url
             findings += tier_findings
             survey = await _begin_survey(engine)
             if finds_problems:  # first, because its lags need a survey that has read no log
-                facts["problems"] = await load_problems(engine, survey)
-                await name_largest_parts(engine, facts["problems"])
+                facts["problems"] = await load_problems(engine, extensions, survey)
+                await name_largest_parts(engine, extensions, facts["problems"])
             findings = await _check_losses(facts, engine, survey) + findings
-            findings += await check_slots(engine, survey)
+            findings += await check_slots(engine, extensions, survey)
     except KafkaError as failure:
-        facts["masters"], findings = await _check_servers_only(settings, extensions)
+        facts["masters"], findings = await _check_servers_only(settings, engine_extensions)
         if finds_problems and "problems" not in facts:
-            async with Engine.connect(settings, extensions) as storage:
-                facts["problems"] = await load_server_problems(storage, settings, failure)
+            async with Engine.connect(settings, engine_extensions) as storage:
+                facts["problems"] = await load_server_problems(storage, extensions, settings, failure)
         sentence, _, fix = failure.message.partition("; fix: ")
         findings.insert(0, Finding(level="risk", server=facts["storage"], sentence=sentence, loses=STOPS_ALL, fix=fix))
     return facts, sorted(findings, key=lambda finding: finding.level != "risk")
@@ -195,9 +200,9 @@ async def _check_losses(facts: StorageFacts, engine: Engine, survey: LogSurvey) 
     return [finding]
 
 
-async def _check_servers_only(settings: Settings, extensions: Extensions) -> tuple[list[str], list[Finding]]:
+async def _check_servers_only(settings: Settings, engine_extensions: Extensions) -> tuple[list[str], list[Finding]]:
     """Check the servers of Redis and the voters without an engine. Return the masters' addresses, and the findings."""
-    async with Engine.connect(settings, extensions) as storage:
+    async with Engine.connect(settings, engine_extensions) as storage:
         masters = list(storage.slots())
         with contextlib.suppress(KafkaError):
             # This is called for its side effect: it records whether the server allows CONFIG GET and CONFIG SET, on

@@ -9,6 +9,7 @@ from redbroker.admin.reports.problems.storage_state import try_within
 from redbroker.admin.wording import format_size
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.admin.reports.problem_rows import Problem
     from redbroker.engine import Engine
 
@@ -24,12 +25,12 @@ def is_about_memory(problem: Problem) -> bool:
     return problem["kind"] == "memory_high"
 
 
-async def name_largest_parts(engine: Engine, problems: Sequence[Problem]) -> None:
+async def name_largest_parts(engine: Engine, extensions: ReportExtensions, problems: Sequence[Problem]) -> None:
     """Begin the remedy of each problem about memory with what uses the most, if that can be measured."""
     memory_problems = [problem for problem in problems if is_about_memory(problem)]
     if not memory_problems:
         return
-    report = await try_within(MEASURE_S, measure_memory(engine, ReportRequest()))
+    report = await try_within(MEASURE_S, measure_memory(engine, extensions, ReportRequest()))
     if report is None or not report["used_bytes"]:
         return
     sentences: list[str] = []

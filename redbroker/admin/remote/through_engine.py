@@ -19,6 +19,7 @@ from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
+    from redbroker.admin.extensions import AdminExtensions
     from redbroker.client.remote.engine import RemoteEngine
     from redbroker.engine.groups.group_list import ListedGroup
     from redbroker.engine.metadata.topic import Topic
@@ -35,8 +36,8 @@ class ThroughEngine(ThroughPort):
     that share the engine see it as soon as the method returns.
     """
 
-    def __init__(self, engine: RemoteEngine) -> None:
-        super().__init__(engine.settings, PortConnection(engine.brokers))
+    def __init__(self, engine: RemoteEngine, extensions: AdminExtensions) -> None:
+        super().__init__(engine.settings, extensions, PortConnection(engine.brokers))
         self.engine = engine
 
     async def describe_configs(self, name: str) -> list[Any]:

@@ -4,9 +4,8 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequen
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-from redbroker.admin import wiring
 from redbroker.admin.caller import Caller
-from redbroker.admin.cluster import Cluster, QueueChange
+from redbroker.admin.cluster import Cluster
 from redbroker.admin.remote.connection import PortConnection
 from redbroker.admin.remote.log import RecordRequests
 from redbroker.admin.remote.security import PortSecurity
@@ -20,6 +19,7 @@ from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
+    from redbroker.admin.extensions import AdminExtensions, QueueChange
     from redbroker.admin.reports import PartitionRange
     from redbroker.admin.reports.catalog import Report
     from redbroker.base.types import TopicPartition
@@ -31,19 +31,22 @@ if TYPE_CHECKING:
 class ThroughPort(TopicRequests, RecordRequests, Cluster):
     """A `Cluster` that sends each call to a worker. It knows only what the logged-in user may see."""
 
-    def __init__(self, settings: Settings, connection: PortConnection) -> None:
+    def __init__(self, settings: Settings, extensions: AdminExtensions, connection: PortConnection) -> None:
         super().__init__(connection)
         self.settings = settings
+        self.extensions = extensions
         self.caller = Caller()
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, settings: Settings, password: Callable[[], str]) -> AsyncIterator[ThroughPort]:
+    async def open(
+        cls, settings: Settings, extensions: AdminExtensions, password: Callable[[], str]
+    ) -> AsyncIterator[ThroughPort]:
         """Connect to a worker, log in, and read the topics. The connection is closed at the end of the block."""
         brokers = Brokers(Target.from_settings(settings, password), only_one=True)
         try:
             await brokers.open()
-            port = cls(settings, PortConnection(brokers))
+            port = cls(settings, extensions, PortConnection(brokers))
             await port.reload_topics()
             yield port
         finally:
@@ -167,8 +170,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         raise_if_error(await self.connection.ask("store_rename", group_id=old, new_group_id=new))
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        response = await self.connection.ask_once(wiring.job_apis.CHANGE_QUEUE, queue=queue, change=change, job=job)
-        return str(raise_if_error(response).outcome)
+        return await self.extensions.request_queue_change(self.connection, queue, change, job)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
         response = await self.connection.ask_once(

@@ -3,9 +3,10 @@
 A command with the password of Redis builds a report itself. A command with a Kafka login asks a worker for it (the API
 Report). Both run the same function, so the output is the same.
 
-    catalog.py    the name and the type of each report: `await cluster.load_report(catalog.GROUP_LAG, "billing")`
-    index.py      the function that builds each report
-    the others    these functions, and the types of their rows
+    catalog.py     the name and the type of each report: `await cluster.load_report(catalog.GROUP_LAG, "billing")`
+    index.py       the function that builds each report
+    extensions.py  what reports need of features
+    the others     these functions, and the types of their rows
 
 Commands and workers of different versions exchange reports, so their names and JSON keys must stay as they are.
 """

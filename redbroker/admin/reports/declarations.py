@@ -20,6 +20,7 @@ from redbroker.engine.reports.service_reports import PENDING, SeenReport
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import ReportRequest
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
 
 KAFKA_CLIENT = "it is a Kafka client, which declares no types"
@@ -97,9 +98,9 @@ class Use(NamedTuple):
     version: Version
 
 
-async def load_declarations(engine: Engine, request: ReportRequest) -> DeclarationsReport:
+async def load_declarations(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> DeclarationsReport:
     """Build the report for the option `topics`: names with commas between them. Raises KafkaError."""
-    all_facts = await load_service_facts(engine)
+    all_facts = await load_service_facts(engine, extensions)
     facts = all_facts.select(request.sees_topic, request.sees_group)
     topics = sorted(facts.topics.intersection(request.options.get("topics", "").split(",")))
     versions = Versions(facts, await load_manifests(engine.activity), await load_sends(engine.activity))

@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.admin import wiring
 from redbroker.admin.reports import (
     ReportRequest,
     catalog,
@@ -27,11 +26,12 @@ from redbroker.admin.reports import (
     work,
 )
 from redbroker.admin.reports.catalog import Report
+from redbroker.admin.reports.extensions import Builder, ReportExtensions
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
 
-type Builder[Result] = Callable[[Engine, ReportRequest], Awaitable[Result]]
+type BuilderWithFeatures[Result] = Callable[[Engine, ReportExtensions, ReportRequest], Awaitable[Result]]
 
 
 def bind[Result](report: Report[Result], build: Builder[Result]) -> tuple[str, Builder[object]]:
@@ -39,9 +39,15 @@ def bind[Result](report: Report[Result], build: Builder[Result]) -> tuple[str, B
     return report.name, build
 
 
+def _bind_with_features[Result](
+    report: Report[Result], build: BuilderWithFeatures[Result]
+) -> tuple[str, BuilderWithFeatures[object]]:
+    """Return an entry of `REPORTS_WITH_FEATURES`. The signature lets mypy check the type that `build` returns."""
+    return report.name, build
+
+
 REPORTS: Mapping[str, Builder[object]] = dict(
     [
-        bind(catalog.TOPIC_APPLICATIONS, topics.load_readers),
         bind(catalog.TOPIC_BOUNDS, topics.load_bounds),
         bind(catalog.TOPIC_BUCKET_BYTES, topics.load_bucket_bytes),
         bind(catalog.TOPIC_CONFIGS, topics.load_configs),
@@ -51,7 +57,6 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         bind(catalog.TOPIC_PARTITIONS, topics.load_partition_states),
         bind(catalog.TOPIC_MARKS, topics.load_letter_states),
         bind(catalog.TOPIC_RESENT, topics.load_closed_offsets),
-        bind(catalog.TOPIC_WORK, work.load_work),
         bind(catalog.ALL_TOPICS_DELAYED_EVENTS, delayed_events.search_delayed_events),
         bind(catalog.GROUP_DEAD_LETTERS, dead_letters.load_group_dead_letters),
         bind(catalog.GROUP_DONE, done.load_done),
@@ -70,11 +75,7 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         bind(catalog.GROUP_SNAPSHOT, groups.load_snapshot),
         bind(catalog.GROUP_STREAM_TOPICS, namesakes.load_stream_topics),
         bind(catalog.ALL_GROUPS_LAG, lag.load_all_lags),
-        bind(catalog.ALL_GROUPS_PROGRESS, progress.load_progress),
         bind(catalog.ALL_GROUPS_RENAMES, renames.load_all_renames),
-        bind(catalog.ALL_SERVICES, services.load_service_map),
-        bind(catalog.DECLARATIONS, declarations.load_declarations),
-        bind(catalog.MEMORY, memory.measure_memory),
         bind(catalog.TRANSACTION_ABORTABLE, transactions.load_abortable),
         bind(catalog.TRANSACTION_SNAPSHOT, transactions.load_snapshot),
         bind(catalog.ALL_TRANSACTIONS, transactions.load_all_rows),
@@ -82,6 +83,21 @@ REPORTS: Mapping[str, Builder[object]] = dict(
 )
 
 
-def find_builder(name: str) -> Builder[object] | None:
+REPORTS_WITH_FEATURES: Mapping[str, BuilderWithFeatures[object]] = dict(
+    [
+        _bind_with_features(catalog.TOPIC_APPLICATIONS, topics.load_readers),
+        _bind_with_features(catalog.TOPIC_WORK, work.load_work),
+        _bind_with_features(catalog.ALL_GROUPS_PROGRESS, progress.load_progress),
+        _bind_with_features(catalog.ALL_SERVICES, services.load_service_map),
+        _bind_with_features(catalog.DECLARATIONS, declarations.load_declarations),
+        _bind_with_features(catalog.MEMORY, memory.measure_memory),
+    ]
+)
+"""The reports to which features add a part."""
+
+
+def find_builder(name: str, extensions: ReportExtensions) -> Builder[object] | None:
     """Return the function that builds a report, also one of a feature, or None if there is no such report."""
-    return REPORTS.get(name) or wiring.queue_index.REPORTS.get(name)
+    if build := REPORTS_WITH_FEATURES.get(name):
+        return lambda engine, request: build(engine, extensions, request)
+    return REPORTS.get(name) or extensions.find_builder(name)

@@ -10,7 +10,6 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
-from redbroker.admin import wiring
 from redbroker.admin.applications import load_descriptions
 from redbroker.admin.reports.delayed_events import may_have_delayed_events
 from redbroker.base.errors import KafkaError
@@ -24,6 +23,7 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import ReportRequest
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
 
 SCANNED_MAX = 20_000
@@ -84,7 +84,7 @@ class Part(NamedTuple):
     store: str | None = None
 
 
-async def measure_memory(engine: Engine, request: ReportRequest) -> MemoryReport:
+async def measure_memory(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> MemoryReport:
     """Measure what fills the memory of Redis, as far as the reader may see it.
 
     Raises `KafkaError` if Redis refuses MEMORY USAGE.
@@ -93,10 +93,7 @@ async def measure_memory(engine: Engine, request: ReportRequest) -> MemoryReport
     await _require_memory_usage(engine)
     notes: list[str] = []
     parts = await _measure_partitions(engine, request, sees_cluster=sees_cluster)
-    if descriptions := await load_descriptions(engine):
-        parts += await wiring.stream_overviews.measure_applications(
-            engine, descriptions, request, notes, sees_cluster=sees_cluster
-        )
+    parts += await _measure_applications(engine, extensions, request, notes, sees_cluster=sees_cluster)
     # Parts without a name are only shown to users who may describe the cluster. Of the sampled keys, only job results
     # and groups have the name of a queue or group.
     sampled_kinds = KINDS if sees_cluster else ("results", "groups")
@@ -209,6 +206,28 @@ def _scale_down(parts: list[Part], bytes_max: int) -> list[Part]:
         part._replace(memory_bytes=int(part.memory_bytes * factor), estimated=True) for part in parts_to_scale
     ]
     return exact_parts + scaled_parts
+
+
+async def _measure_applications(
+    engine: Engine, extensions: ReportExtensions, request: ReportRequest, notes: list[str], *, sees_cluster: bool
+) -> list[Part]:
+    """Return a part for each store of each stream application. Append to `notes` if one cannot be measured.
+
+    Hidden applications are only measured if the reader may describe the cluster.
+    """
+    parts = []
+    for name, description in (await load_descriptions(engine)).items():
+        if not (sees_cluster or request.sees_group(name)):
+            continue
+        try:
+            application = extensions.parse_application(engine, name, description)
+            rows = await application.measure_stores()
+        except KafkaError as error:
+            reason = error.message if request.sees_group(name) else ""
+            notes.append(f"Some state of streams is not measured. {reason}")
+        else:
+            parts += [Part("state", name, row["memory_bytes"], row["estimated"], row["store"]) for row in rows]
+    return parts
 
 
 async def _measure_partitions(engine: Engine, request: ReportRequest, *, sees_cluster: bool) -> list[Part]:

@@ -2,13 +2,13 @@
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict
 
 import orjson
 
-from redbroker.admin import wiring
-from redbroker.admin.applications import is_application_name
+from redbroker.admin.applications import Backlog, is_application_name, load_description
 from redbroker.admin.reports.done import DoneRow, load_done_rows
+from redbroker.admin.reports.share_records import NamedRecord, ShareRecordRow
 from redbroker.admin.reports.skipped import LedgerRow, build_ledger_rows
 from redbroker.admin.reports.waiting_keys import WaitingKeyRow, build_key_rows, load_reports
 from redbroker.base.errors import UsageError
@@ -21,6 +21,7 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import ReportRequest
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.rules.group import Group
@@ -29,29 +30,6 @@ if TYPE_CHECKING:
 RECORDS_MAX = 500
 """The most records that one request can name."""
 AT_ONCE = 50
-
-ShareState = Literal["waiting", "running", "retrying", "finished", "succeeded", "failed", "cancelled"]
-"""Only a job with a stored result is known to have "succeeded" or "failed". Others are "finished" in both cases."""
-
-
-class NamedRecord(NamedTuple):
-    """A record that a request asks about. `job_id` is empty unless it is a job with an id in its headers."""
-
-    topic: str
-    partition: int
-    offset: int
-    job_id: str
-
-
-class ShareRecordRow(TypedDict):
-    """What a share group has done with one record."""
-
-    partition: int
-    offset: int
-    state: ShareState
-    attempts: int
-    due_ms: int | None
-    error: str
 
 
 class ProgressRow(TypedDict):
@@ -84,7 +62,7 @@ class ProgressRow(TypedDict):
     waiting_keys: NotRequired[list[WaitingKeyRow]]
     internal_topics: NotRequired[list[str]]
     """Those of a stream application that the reader may see, if the request has the option `times`."""
-    backlog: NotRequired[wiring.stream_backlog.Backlog]
+    backlog: NotRequired[Backlog]
     """What waits in the internal topics of a stream application, if the request has the option `times`."""
 
 
@@ -100,7 +78,7 @@ class Progress(TypedDict):
     """Those of `visible_groups` that do not exist."""
 
 
-async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
+async def load_progress(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> Progress:
     """Return a row for each group that reads the topic of a record in the option `records`, a JSON list.
 
     The option `times` is a JSON list with the timestamps of the records. With it, stream applications get a `backlog`.
@@ -117,13 +95,13 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
     rows: list[ProgressRow] = []
     for chunk in split_into_chunks(names, AT_ONCE):
         for group_rows in await asyncio.gather(
-            *(_load_rows(engine, name, records_by_topic, request) for name in chunk)
+            *(_load_rows(engine, extensions, name, records_by_topic, request) for name in chunk)
         ):
             rows += group_rows
     if request.options.get("times"):
         times_ms = _parse_list(request, "times", int, items_are="timestamps")
         for row_chunk in split_into_chunks(rows, AT_ONCE):
-            await asyncio.gather(*(_add_backlog(engine, row, times_ms, request) for row in row_chunk))
+            await asyncio.gather(*(_add_backlog(engine, extensions, row, times_ms, request) for row in row_chunk))
     asked_groups = _parse_list(request, "groups", str, items_are="names")
     visible_groups = [name for name in asked_groups if request.sees_group(name)]
     return {
@@ -134,10 +112,24 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
     }
 
 
-async def _add_backlog(engine: Engine, row: ProgressRow, times_ms: Collection[int], request: ReportRequest) -> None:
-    """Add what waits in a stream application to its row. Leave the rows of other groups as they are."""
-    if row["kind"] == "consumer" and await is_application_name(engine, row["group"]):
-        await wiring.stream_backlog.add_to_progress(engine, row, times_ms, request)
+async def _add_backlog(
+    engine: Engine, extensions: ReportExtensions, row: ProgressRow, times_ms: Collection[int], request: ReportRequest
+) -> None:
+    """Add `internal_topics` to the row of a stream application, and `backlog` if records wait in them.
+
+    The rows of other groups stay as they are.
+    """
+    if row["kind"] != "consumer":
+        return
+    description = await load_description(engine, row["group"])
+    if description is None:
+        return
+    application = extensions.parse_application(engine, row["group"], description)
+    row["internal_topics"] = sorted(filter(request.sees_topic, application.internal_topics))
+    backlog = await application.load_backlog(row["topic"], times_ms, is_running=row["members"] > 0)
+    if backlog is not None:
+        backlog["topics"] = list(filter(request.sees_topic, backlog["topics"]))
+        row["backlog"] = backlog
 
 
 def _parse_list[T](request: ReportRequest, name: str, item_type: type[T], *, items_are: str) -> list[T]:
@@ -168,7 +160,11 @@ def _parse_records(option: str) -> list[NamedRecord]:
 
 
 async def _load_rows(
-    engine: Engine, name: str, records_by_topic: Mapping[Topic, Sequence[NamedRecord]], request: ReportRequest
+    engine: Engine,
+    extensions: ReportExtensions,
+    name: str,
+    records_by_topic: Mapping[Topic, Sequence[NamedRecord]],
+    request: ReportRequest,
 ) -> list[ProgressRow]:
     """Return the rows of one group: one for each of these topics that it reads."""
     group = await engine.groups.get(name)
@@ -179,7 +175,7 @@ async def _load_rows(
     rows = []
     for topic, records in records_by_topic.items():
         if topic.name in group.read_topics:
-            row = await _load_share_row(engine, name, group, topic, records, request)
+            row = await _load_share_row(engine, extensions, name, group, topic, records, request)
             rows.append(row)
     return rows
 
@@ -233,11 +229,17 @@ def select_retry_topics_of(topic: str, group: str, names: Collection[str]) -> li
 
 
 async def _load_share_row(
-    engine: Engine, name: str, group: ShareGroup, topic: Topic, records: Sequence[NamedRecord], request: ReportRequest
+    engine: Engine,
+    extensions: ReportExtensions,
+    name: str,
+    group: ShareGroup,
+    topic: Topic,
+    records: Sequence[NamedRecord],
+    request: ReportRequest,
 ) -> ProgressRow:
     """Return the row of a share group, with the state of each of these records."""
     now_ms = await engine.delayed.now_ms(topic)
-    record_rows = await wiring.job_progress.load_records(engine, name, topic, records, now_ms)
+    record_rows = await extensions.load_share_records(engine, name, topic, records, now_ms)
     dead_letter_topic = _find_dead_letter_topic(engine, name)
     if dead_letter_topic and not request.allows(Permission.READ_TOPIC, dead_letter_topic):
         dead_letter_topic = ""

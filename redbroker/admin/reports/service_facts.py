@@ -1,9 +1,9 @@
 """Loads what the map of services is built from: topics, groups with their living members, and reports of processes."""
 
+import contextlib
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from redbroker.admin import wiring
 from redbroker.admin.applications import load_descriptions
 from redbroker.admin.reports import waiting_keys
 from redbroker.admin.reports.delayed_events import DelayedEventsRow, summarize_topics
@@ -30,6 +30,7 @@ from redbroker.engine.rules.reconciliation import Member, get_label
 from redbroker.engine.rules.reservation import is_placeholder
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.rules.group import Group
@@ -156,7 +157,7 @@ def _hide_error(seen: SeenReport) -> SeenReport:
 
 
 async def load_service_facts(
-    engine: Engine, group_lags: Mapping[str, GroupLag | KafkaError] | None = None
+    engine: Engine, extensions: ReportExtensions, group_lags: Mapping[str, GroupLag | KafkaError] | None = None
 ) -> ServiceFacts:
     """Load the facts for all readers. Pass `group_lags` if you have just read them. Raises KafkaError."""
     if group_lags is None:
@@ -166,7 +167,7 @@ async def load_service_facts(
     now_ms = await engine.activity.cluster_now_ms()
     processes = await load_reports(engine.activity, "processes")
     remembered = await load_reports(engine.activity, "services")
-    internal_topics = await _load_internal_topics(engine)
+    internal_topics = await _load_internal_topics(engine, extensions)
     running = {(seen.report.service, seen.report.process) for seen in processes if _is_running(seen, now_ms)}
 
     topics = frozenset(engine.topics.all())
@@ -212,10 +213,13 @@ def _is_running(seen: SeenReport, now_ms: int) -> bool:
     return not seen.report.has_stopped and now_ms - seen.time_ms <= FRESH_MS
 
 
-async def _load_internal_topics(engine: Engine) -> dict[str, set[str]]:
+async def _load_internal_topics(engine: Engine, extensions: ReportExtensions) -> dict[str, set[str]]:
     """Return the internal topics of each stream application of the SDK."""
-    descriptions = await load_descriptions(engine)
-    return wiring.stream_overviews.list_internal_topics(descriptions) if descriptions else {}
+    topics_by_application = {}
+    for name, description in (await load_descriptions(engine)).items():
+        with contextlib.suppress(KafkaError):  # of a later version: its topics are not folded
+            topics_by_application[name] = extensions.parse_application(engine, name, description).internal_topics
+    return topics_by_application
 
 
 async def _load_group(

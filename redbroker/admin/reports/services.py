@@ -28,6 +28,7 @@ from redbroker.security.permissions import Permission
 if TYPE_CHECKING:
     from redbroker.admin.reports import ReportRequest
     from redbroker.admin.reports.dead_letters import DeadLetterRow
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.reports.service_reports import SeenReport
 
@@ -37,15 +38,17 @@ OUTBOX_TABLE = "redbroker_outbox"
 NO_REPORTS = "Redis rejects writes, so no service can report that it runs; fix: `redbroker doctor` names the cause."
 
 
-async def load_service_map(engine: Engine, request: ReportRequest, facts: ServiceFacts | None = None) -> ServiceMap:
+async def load_service_map(
+    engine: Engine, extensions: ReportExtensions, request: ReportRequest, facts: ServiceFacts | None = None
+) -> ServiceMap:
     """Return the map as far as the reader may see it. Several readers can share `facts`. Raises KafkaError."""
-    storage = await load_storage_state(engine)
+    storage = await load_storage_state(engine, extensions)
     if storage.rejections:  # all services would seem to have stopped
         raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, NO_REPORTS)
     if facts is None:
-        facts = await load_service_facts(engine)
+        facts = await load_service_facts(engine, extensions)
     dead_letters = await load_open_dead_letters(engine, request)
-    storage = await update_storage_state(engine, storage)
+    storage = await update_storage_state(engine, extensions, storage)
     return build_service_map(facts, dead_letters, request, storage)
 
 

@@ -4,8 +4,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, TypedDict, final
 
-from redbroker.admin import wiring
-from redbroker.admin.applications import load_descriptions
+from redbroker.admin.applications import StreamApplication, load_descriptions
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.dead_letter_states import load_partition_letter_states
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
@@ -13,6 +12,7 @@ from redbroker.settings.kafka_configs.values import build_static_configs
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange, ReportRequest
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
@@ -203,10 +203,35 @@ def describe_default_copies(engine: Engine) -> str:
     return str(durability)
 
 
-async def load_readers(engine: Engine, request: ReportRequest) -> list[TopicReader]:
+async def load_readers(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> list[TopicReader]:
     """Return a row for each stream application that reads the requested topic."""
-    descriptions = await load_descriptions(engine)
-    return wiring.stream_overviews.list_readers(descriptions, request) if descriptions else []
+    topic = request.name
+    applications = await load_reading_applications(engine, extensions, topic)
+    return [
+        TopicReader(
+            id=application.name if request.sees_group(application.name) else None,
+            has_state=topic in application.topics_with_state,
+            is_in_topology=topic in application.topics_in_topology,
+        )
+        for application in applications
+    ]
+
+
+async def load_reading_applications(
+    engine: Engine, extensions: ReportExtensions, topic: str
+) -> list[StreamApplication]:
+    """Return the stream applications that read a topic."""
+    quoted_topic = f'"{topic}"'.encode()
+    readers = []
+    for name, description in (await load_descriptions(engine)).items():
+        # Parse only descriptions that mention the topic. Otherwise, the unreadable description of an unrelated
+        # application would raise here.
+        if quoted_topic not in description:
+            continue
+        application = extensions.parse_application(engine, name, description)
+        if topic in application.read_topics:
+            readers.append(application)
+    return readers
 
 
 async def require_topic(engine: Engine, request: ReportRequest) -> Topic:

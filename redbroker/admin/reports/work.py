@@ -5,9 +5,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 
-from redbroker.admin import wiring
-from redbroker.admin.applications import load_descriptions
-from redbroker.admin.reports.topics import count_records_in_ranges, require_topic, require_valid_ranges
+from redbroker.admin.reports.topics import (
+    count_records_in_ranges,
+    load_reading_applications,
+    require_topic,
+    require_valid_ranges,
+)
 from redbroker.base.errors import value_or_raise
 from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, list_retry_stems, may_be_stem, read_retry_source
 from redbroker.base.types import TopicPartition
@@ -18,6 +21,7 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange, ReportRequest
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
@@ -53,24 +57,28 @@ class _Counts(NamedTuple):
     done: int = 0
     cancelled: int = 0
     delayed: int = 0
-    schedules: int = 0
 
 
-async def load_work(engine: Engine, request: ReportRequest) -> list[WorkRow]:
+async def load_work(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> list[WorkRow]:
     """Return a row for each queue, group or application that has work in a topic, counted in the requested ranges."""
     topic = await require_topic(engine, request)
     require_valid_ranges(topic, request.ranges)
     rows: list[WorkRow] = []
-    for kind, owner in await _find_owners(engine, topic.name):
+    for kind, owner in await _find_owners(engine, extensions, topic.name):
         if request.sees_group(owner):
-            rows.append(await _load_row(engine, kind, owner, topic, request.ranges))
+            rows.append(await _load_row(engine, extensions, kind, owner, topic, request.ranges))
         else:
             rows.append({"kind": kind, "owner": None})
     return rows
 
 
 async def _load_row(
-    engine: Engine, kind: WorkKind, owner: str, topic: Topic, ranges: Sequence[PartitionRange]
+    engine: Engine,
+    extensions: ReportExtensions,
+    kind: WorkKind,
+    owner: str,
+    topic: Topic,
+    ranges: Sequence[PartitionRange],
 ) -> WorkRow:
     """Count the unfinished and the finished records of one queue, group or application in these ranges of a topic."""
     configs = engine.topics.configs
@@ -81,6 +89,10 @@ async def _load_row(
         # Limit the range to the offsets that the log has.
         stored_range = (partition, max(start, bounds.log_start_offset), min(end, bounds.high_watermark))
         all_counts.append(await _count_work(engine, kind, owner, topic, stored_range))
+    # Schedules belong to the whole topic, so they are counted only once, for partition 0.
+    schedule_count = 0
+    if kind == "jobs" and any(partition == 0 for partition, _, _ in ranges):
+        schedule_count = await extensions.count_schedules(engine, topic)
     resets_to_latest = configs.group_settings(owner).group_share_auto_offset_reset == "latest"
     return {
         "kind": kind,
@@ -90,7 +102,7 @@ async def _load_row(
         "done": sum(counts.done for counts in all_counts),
         "cancelled": sum(counts.cancelled for counts in all_counts),
         "delayed": sum(counts.delayed for counts in all_counts),
-        "schedules": sum(counts.schedules for counts in all_counts),
+        "schedules": schedule_count,
     }
 
 
@@ -131,14 +143,15 @@ async def find_queue_of_topic(engine: Engine, topic: str) -> str | None:
     return None
 
 
-async def _find_owners(engine: Engine, topic: str) -> list[tuple[WorkKind, str]]:
+async def _find_owners(engine: Engine, extensions: ReportExtensions, topic: str) -> list[tuple[WorkKind, str]]:
     """Return each queue, group and stream application that uses a topic, as (kind, its name).
 
     The kind says what the topic is to it: its jobs, dead letters or retries, a source, or an internal topic.
     """
     owners: list[tuple[WorkKind, str]] = []
-    if descriptions := await load_descriptions(engine):
-        owners += wiring.stream_overviews.list_owners(descriptions, topic)
+    for application in await load_reading_applications(engine, extensions, topic):
+        is_internal = topic in application.internal_topics
+        owners.append(("internal" if is_internal else "source", application.name))
 
     if queue := await find_queue_of_topic(engine, topic):
         owners.append(("jobs", queue))
@@ -239,14 +252,11 @@ async def _count_jobs(engine: Engine, queue: str, topic: Topic, offsets: Partiti
     if cancelled_count:
         cancelled_acquired = await share.count_cancelled(start, min(end, state.next_offset) - 1)
     cancelled_new = cancelled_count - cancelled_acquired
-    # Schedules belong to the whole topic, so they are counted only once, for partition 0.
-    schedule_count = await engine.schedules.count(topic) if partition == 0 else 0
     return _Counts(
         open=max(0, held_count + new_count - cancelled_new),
         done=max(0, acquired_count - held_count - cancelled_acquired),
         cancelled=cancelled_count,
         delayed=state.later + state.late,  # those that are not due yet, and due ones that are not in the log yet
-        schedules=schedule_count,
     )
 
 

@@ -3,13 +3,13 @@
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from redbroker.admin import wiring
 from redbroker.base.errors import UsageError
 from redbroker.client.serializers import JSON
 from redbroker.engine.rules.skipped_events import BY_OFFSET, BY_SCHEMA, KEY_SEPARATOR, NO_VALUE, shorten_type_name
 from redbroker.wire.schema_ids import prepend_header_id, read_id_prefix
 
 if TYPE_CHECKING:
+    from redbroker.admin.extensions import AdminExtensions, TypeNameReader
     from redbroker.engine.rules.skipped_events import SkippedRange
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
@@ -22,9 +22,10 @@ class UnknownTypeError(UsageError):
 class RecordTypes:
     """Finds out whether records are among the skipped ones."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, extensions: AdminExtensions) -> None:
         self._settings = settings
-        self._schema_names: wiring.schema_names.SchemaNames | None = None
+        self._extensions = extensions
+        self._schema_names: TypeNameReader | None = None
 
     async def find_range(self, ranges: Iterable[SkippedRange], record: Record) -> SkippedRange | None:
         """Return the range of its partition that has a record, or None. Raises `UnknownTypeError`."""
@@ -57,7 +58,8 @@ class RecordTypes:
         if url is None:
             raise UnknownTypeError("The types of these events are in their schemas. Fix: set schema_registry_url.")
         if self._schema_names is None:
-            self._schema_names = wiring.schema_names.SchemaNames(url, self._settings.schema_registry_timeout_ms / 1000)
+            timeout_s = self._settings.schema_registry_timeout_ms / 1000
+            self._schema_names = self._extensions.open_schema_registry(url, timeout_s)
         return await self._schema_names.read(data)
 
 

@@ -129,7 +129,7 @@ async def plan_resend(cluster: Cluster, group: str, types: Collection[str], topi
     for route in routes.values():
         ranges = [skipped for part in plan.partitions if part.route is route for skipped in part.ranges]
         waiting_counts += await _pass_waiting_copies(cluster, route, ranges, offsets)
-    record_types = RecordTypes(cluster.settings)
+    record_types = RecordTypes(cluster.settings, cluster.extensions)
     for part in plan.partitions:
         await _count_events(cluster, record_types, plan, part, waiting_counts)
     return plan
@@ -212,7 +212,7 @@ async def _read_events(
 
 async def resend(cluster: Cluster, producer: Producer | PortProducer, plan: ResendPlan) -> int:
     """Send the events of a plan, write that to the audit log, and return their number. Raises `KafkaError`."""
-    record_types = RecordTypes(cluster.settings)
+    record_types = RecordTypes(cluster.settings, cluster.extensions)
     type_names = ",".join(sorted({counts.type for counts in plan.counts.values() if counts.sendable}))
     sent_count = 0
     details = {"group": plan.group, "types": type_names, "events": str(plan.sendable_count)}

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from redbroker.admin import wiring
 from redbroker.admin.dead_letters.letters import load_letter_states
 from redbroker.admin.dead_letters.retries import RETRY_TOPIC
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.done import parse_done_rows
-from redbroker.admin.reports.progress import RECORDS_MAX, NamedRecord, select_retry_topics_of
+from redbroker.admin.reports.progress import RECORDS_MAX, select_retry_topics_of
+from redbroker.admin.reports.share_records import NamedRecord
 from redbroker.admin.trace.copy_reader import CopyReader, has_lost_records_since, select_dead_letter_topics
 from redbroker.admin.trace.forwarded import find_forwarded, separate_forwarded
 from redbroker.admin.trace.lines import RecordPosition
@@ -98,7 +98,7 @@ async def load_evidence(
         if original := find_corrected_original(copy):
             evidence.corrections[original] = copy
     evidence.copies = merge_renamed_groups(evidence.copies, evidence.progress, renames)
-    await mark_skipped(cluster.settings, evidence.copies, evidence.progress)
+    await mark_skipped(cluster, evidence.copies, evidence.progress)
     await _load_named_groups(cluster, evidence)
     evidence.failed_results = await _select_open_letters(cluster, reader.failed_results)
     return evidence
@@ -198,7 +198,8 @@ class _Round:
         records = {NamedRecord(*copy.position, job_id="") for copy in find_forwarded(self.evidence.copies)}
         for copy in self.evidence.copies:
             if copy.kind in ("original", "resent") and copy.position.offset >= 0:
-                records.add(NamedRecord(*copy.position, wiring.job_trace.read_generated_id(copy)))
+                job = self._cluster.extensions.job_reader.read_job(copy.record)
+                records.add(NamedRecord(*copy.position, job.id))
             elif self._select_readable([copy.original.position.topic]):
                 topic_name, partition, _ = copy.original.position
                 records.add(NamedRecord(topic_name, partition, offset=0, job_id=""))  # any offset finds its groups

@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from redbroker.admin import wiring
 from redbroker.admin.trace.lines import Outcome
 from redbroker.admin.trace.waiting_keys import describe_waiting_key
 from redbroker.base.resent_header import read_original_position
@@ -20,7 +19,9 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.failure_headers import BEHIND_HEADER
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports.progress import ShareRecordRow
+    from redbroker.admin.applications import Backlog
+    from redbroker.admin.extensions import JobReader
+    from redbroker.admin.reports.share_records import ShareRecordRow
     from redbroker.admin.reports.waiting_keys import WaitingKeyRow
     from redbroker.admin.trace.lines import RecordPosition, Repair
     from redbroker.admin.trace.record_kinds import Copy, Original
@@ -53,6 +54,8 @@ UNKNOWN_AFTER_RESEND = (
     "The outcome of the resend is not known. If it has failed again, `redbroker dlq list` shows a new dead letter."
 )
 MOVED_RETRY = "A rename has moved its retry to another group, so this group has not finished it."
+NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
+MAYBE_EXPIRED = "It has either run or expired. Only a stored result (result=) shows which."
 
 
 @dataclass(slots=True)
@@ -94,7 +97,7 @@ class GroupProgress:
     """Its retry topics and its dead-letter topic, as far as they are known to be deleted."""
     doubt: str = ""
     """A sentence that says why a retry or dead letter may have been missed, or nothing."""
-    backlogs: Sequence[wiring.stream_backlog.Backlog] = ()
+    backlogs: Sequence[Backlog] = ()
     """What waits in the internal topics behind this topic, if it is a stream application: one for each request."""
 
     def has_finished(self, copy: Copy) -> bool:
@@ -107,7 +110,10 @@ class GroupProgress:
 
 
 def decide_outcome(
-    progress: GroupProgress, copies: Sequence[Copy], letter_states: Mapping[RecordPosition, DeadLetterState]
+    progress: GroupProgress,
+    copies: Sequence[Copy],
+    letter_states: Mapping[RecordPosition, DeadLetterState],
+    jobs: JobReader,
 ) -> Outcome:
     """Return what became of a record in a group. `copies` are all known ones of the record, also of other groups."""
     own_copies = [copy for copy in copies if copy.kind in ("original", "resent") or copy.group == progress.group]
@@ -119,11 +125,11 @@ def decide_outcome(
     newest_open = max([*unfinished, *open_letters], key=_rank_by_age, default=None)
 
     if newest_open is None and letters:
-        outcome = _describe_closed(progress, letters[-1], letter_states[letters[-1].position], deliveries)
+        outcome = _describe_closed(progress, letters[-1], letter_states[letters[-1].position], deliveries, jobs)
     elif newest_open is None and _is_skipped(progress, deliveries):
         outcome = Outcome(progress.group, "unknown", detail=SKIPPED_BY_RENAME)
     elif newest_open is None:
-        outcome = _describe_finished(progress, deliveries)
+        outcome = _describe_finished(progress, deliveries, jobs)
     elif newest_open.kind == "dead letter":
         detail = _explain_repetition(progress, newest_open, letters, deliveries)
         if detail == HANDLED_AGAIN and (in_backlog := _describe_backlog(progress, deliveries)):
@@ -155,7 +161,12 @@ def decide_outcome(
 
 
 def decide_without_progress(
-    group: str, copies: Sequence[Copy], letter_states: Mapping[RecordPosition, DeadLetterState], *, exists: bool
+    group: str,
+    copies: Sequence[Copy],
+    letter_states: Mapping[RecordPosition, DeadLetterState],
+    jobs: JobReader,
+    *,
+    exists: bool,
 ) -> Outcome:
     """Return what became of a record in a group that has a retry or dead letter of it, but no known offsets."""
     own_copies = [copy for copy in copies if copy.group == group and copy.kind in ("retry", "dead letter")]
@@ -163,7 +174,7 @@ def decide_without_progress(
     if newest.kind == "retry":
         return Outcome(group, "unknown", newest.attempts, newest.error, retry=newest.position, detail=NO_PROGRESS)
     letters = [copy for copy in own_copies if copy.kind == "dead letter"]
-    outcome = decide_outcome(GroupProgress(group, takes_reruns=exists), letters, letter_states)
+    outcome = decide_outcome(GroupProgress(group, takes_reruns=exists), letters, letter_states, jobs)
     return outcome if exists else replace(outcome, detail=NO_GROUP)
 
 
@@ -308,11 +319,11 @@ def _describe_unfinished(progress: GroupProgress, copy: Copy) -> Outcome:
 
 
 def _describe_closed(
-    progress: GroupProgress, letter: Copy, letter_state: DeadLetterState, deliveries: Sequence[Copy]
+    progress: GroupProgress, letter: Copy, letter_state: DeadLetterState, deliveries: Sequence[Copy], jobs: JobReader
 ) -> Outcome:
     """Return the outcome of a record that has no open copy, and whose newest dead letter is resent or dismissed."""
     if _has_repair_after(letter, [letter], deliveries):
-        outcome = _describe_finished(progress, deliveries)
+        outcome = _describe_finished(progress, deliveries, jobs)
         return replace(outcome, detail=AFTER_REPAIR) if outcome.state == "done" else outcome
     if letter_state == "dismissed":
         return Outcome(progress.group, "dismissed", letter.attempts, letter.error)
@@ -322,11 +333,30 @@ def _describe_closed(
     return Outcome(progress.group, "resent", letter.attempts, letter.error, detail=UNKNOWN_AFTER_RESEND)
 
 
-def _describe_finished(progress: GroupProgress, deliveries: Sequence[Copy]) -> Outcome:
+def _describe_finished(progress: GroupProgress, deliveries: Sequence[Copy], jobs: JobReader) -> Outcome:
     """Return the outcome of a record whose copies are all finished, and whose last one has left no dead letter."""
     for copy in deliveries:
         if copy.position in progress.skipped:
             return progress.skipped[copy.position]
     if progress.kind == "consumer" or not deliveries:
         return Outcome(progress.group, "done")
-    return wiring.job_trace.describe_finished(progress, deliveries[-1])
+    return _describe_finished_job(progress, deliveries[-1], jobs)
+
+
+def _describe_finished_job(progress: GroupProgress, delivery: Copy, jobs: JobReader) -> Outcome:
+    """Return the outcome of the last copy of a record that a share group has finished without a dead letter."""
+    _, partition, offset = delivery.position
+    row = progress.share_records[partition, offset]
+    if row["state"] == "cancelled":
+        return Outcome(progress.group, "cancelled")
+    error_kind = jobs.classify_error(row["error"])
+    if error_kind == "expired":
+        return Outcome(progress.group, "expired")
+    if row["state"] == "failed" and error_kind == "failed":
+        return Outcome(progress.group, "dead", row["attempts"], row["error"])
+    if row["state"] == "finished" and not progress.keeps_dead_letters:
+        return Outcome(progress.group, "unknown", detail=NO_DEAD_LETTERS)
+    is_past_expiry = progress.kind == "queue" and jobs.read_job(delivery.record).expiry_ms < progress.now_ms
+    if row["state"] == "finished" and is_past_expiry:
+        return Outcome(progress.group, "unknown", detail=MAYBE_EXPIRED)
+    return Outcome(progress.group, "done")

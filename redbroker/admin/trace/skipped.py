@@ -11,19 +11,19 @@ from redbroker.engine.rules.done_records import name_type
 from redbroker.engine.rules.skipped_events import BY_OFFSET, format_resend_command
 
 if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
     from redbroker.admin.trace.outcomes import GroupProgress
     from redbroker.admin.trace.record_kinds import Copy
-    from redbroker.settings.config import Settings
 
 NOT_NOTED = "It is done, or was skipped for its type. That is stored when no earlier record waits any more."
 MAYBE_SKIPPED = "The group may have skipped it: near this record, it has skipped more types than it can store."
 
 
 async def mark_skipped(
-    settings: Settings, copies: Iterable[Copy], progress: Mapping[str, Mapping[str, GroupProgress]]
+    cluster: Cluster, copies: Iterable[Copy], progress: Mapping[str, Mapping[str, GroupProgress]]
 ) -> None:
     """Fill in `skipped` of each group. `progress` is by topic and group."""
-    record_types = RecordTypes(settings)
+    record_types = RecordTypes(cluster.settings, cluster.extensions)
     for copy in copies:
         for group in progress.get(copy.position.topic, {}).values():
             if outcome := await _describe_skip(record_types, group, copy):

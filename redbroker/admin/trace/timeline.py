@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from redbroker.admin import wiring
 from redbroker.admin.trace.delayed import find_delayed_events
 from redbroker.admin.trace.delayed_jobs import find_delayed_jobs
 from redbroker.admin.trace.evidence import NO_MEMBERS, Evidence, load_evidence
@@ -55,7 +54,7 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         note = f"The delayed jobs and events, and what became of these records, cannot be loaded: {error.message}"
         lines = [Line(copy.position, copy.record, copy.position, copy.record.timestamp) for copy in copies]
         return Timeline(sorted(lines, key=_rank_by_time), [note], is_complete=False)
-    lines = build_lines(evidence, cluster.caller.sees_group)
+    lines = build_lines(cluster, evidence)
     lines += [_build_waiting_line(copy) for copy in events.copies if copy.position.offset < 0]
     notes = [
         f"Not all delayed jobs of {name} were searched. `redbroker queue jobs {queue_of(name)} --state delayed` "
@@ -107,16 +106,17 @@ def _list_missing_topics(lines: Sequence[Line], evidence: Evidence) -> list[str]
     return sorted(names)
 
 
-def build_lines(evidence: Evidence, sees_group: Callable[[str], bool]) -> list[Line]:
+def build_lines(cluster: Cluster, evidence: Evidence) -> list[Line]:
     """Return one line for each record of which `evidence` has copies, in any order."""
     copies_by_original: defaultdict[Original, list[Copy]] = defaultdict(list)
     for copy in evidence.copies:
         copies_by_original[copy.original].append(copy)
-    return [_build_line(related, evidence, sees_group) for related in copies_by_original.values()]
+    return [_build_line(cluster, related, evidence) for related in copies_by_original.values()]
 
 
-def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable[[str], bool]) -> Line:
-    """Return the line for all known copies of one record."""
+def _build_line(cluster: Cluster, copies: Sequence[Copy], evidence: Evidence) -> Line:
+    """Return the line for all known copies of one record, without the groups that the caller may not see."""
+    jobs = cluster.extensions.job_reader
     shown = min(copies, key=lambda copy: (copy.kind != "original", copy.record.timestamp))
     timestamp_ms, origin, delayed_id = shown.original
     timestamp_ms = min(timestamp_ms, max(0, shown.record.timestamp))  # the headers of a copy can have any number
@@ -131,22 +131,22 @@ def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable
     for progress in groups.values():
         if any(predecessor.group in retrying_groups for predecessor in progress.predecessors):
             progress.doubt = UNFINISHED_RENAME
-    outcomes = [decide_outcome(progress, copies, evidence.letter_states) for progress in groups.values()]
+    outcomes = [decide_outcome(progress, copies, evidence.letter_states, jobs) for progress in groups.values()]
     # If a record of an internal topic fails, its dead letter names the original. So only that can be known to be done.
     outcomes = [outcome for outcome in outcomes if outcome.state != "done" or not groups[outcome.group].is_internal]
     failed_groups = {copy.group for copy in copies if copy.kind in ("retry", "dead letter")}
-    for group in filter(sees_group, (failed_groups & evidence.visible_groups) - groups.keys()):
+    for group in filter(cluster.caller.sees_group, (failed_groups & evidence.visible_groups) - groups.keys()):
         exists = group not in evidence.missing_groups
-        outcomes.append(decide_without_progress(group, copies, evidence.letter_states, exists=exists))
+        outcomes.append(decide_without_progress(group, copies, evidence.letter_states, jobs, exists=exists))
     queue = next((progress.group for progress in groups.values() if progress.kind == "queue"), "")
     if delayed_id and not queue:  # no process of its queue has started yet, so it has no group
         queue = queue_of(origin.topic)
-        outcomes.append(decide_outcome(GroupProgress(queue, "queue", NO_MEMBERS), copies, evidence.letter_states))
+        outcomes.append(decide_outcome(GroupProgress(queue, "queue", NO_MEMBERS), copies, evidence.letter_states, jobs))
     job_id = ""
-    function = None
+    function = ""
     if queue:
         job_id = delayed_id or str(origin)
-        function = wiring.job_trace.read_function(shown)
+        function = jobs.read_job(shown.record).function
     return Line(
         position=shown.position,
         record=shown.record,
@@ -155,5 +155,5 @@ def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable
         outcomes=tuple(sorted(outcomes, key=lambda outcome: outcome.group)),
         queue=queue,
         job_id=job_id,
-        function=function or "",
+        function=function,
     )

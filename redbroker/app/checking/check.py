@@ -15,6 +15,7 @@ from redbroker.app.checking.samples import load_sample
 from redbroker.app.declarations.listing import iterate_declarations
 from redbroker.app.shapes.compare import Finding
 from redbroker.app.wiring import calls as wiring
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.connection import Connection
 from redbroker.base.errors import ErrorCode, KafkaError
 
@@ -37,7 +38,7 @@ async def check_app(declared: Declarations, service: str, settings: Settings, re
     connection.logs_risks = False
     declared.sender.schemas.start(settings, connection._troubles, under_test=False)
     async with connection:
-        cluster = make_cluster(connection)
+        cluster = make_cluster(connection, ADMIN_EXTENSIONS)
         await cluster.reload_topics()
         results, parties_by_topic = await _compare_types(cluster, declared, service)
         for backlog in await _decode_backlogs(cluster, declared, records_max):

@@ -12,6 +12,7 @@ from redbroker.admin.client import make_cluster
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.declarations import NEVER_DECLARED
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
@@ -33,7 +34,9 @@ async def find_forgotten_queues(host: Host, queues: Sequence[QueueReader]) -> As
             continue
         for queue in list(open_queues):
             try:
-                is_forgotten = await _is_forgotten(make_cluster(host.connection), queue, host.instance.service_name)
+                is_forgotten = await _is_forgotten(
+                    make_cluster(host.connection, ADMIN_EXTENSIONS), queue, host.instance.service_name
+                )
             except KafkaError as error:
                 # Apache Kafka does not store who runs a queue.
                 is_forgotten = True if error.code is ErrorCode.UNSUPPORTED_VERSION else None

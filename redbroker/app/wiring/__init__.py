@@ -4,6 +4,7 @@ The core (`engine/`, `client/`, `admin/`, `broker/`) imports no feature. It decl
 here. Each feature is imported in the function that first needs it, so that a service loads only what it uses.
 
     engine.py                          what the engine needs of jobs, tiered storage and voters
+    admin_extensions.py                what admin needs of all features, also for the commands and the console
     connection.py, producer.py,        the clients that users import: those of the core, with all features
     consumer.py, admin.py
     calls.py                           what the lower folders of the app need of schemas and jobs

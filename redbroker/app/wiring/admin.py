@@ -1,6 +1,7 @@
 """The `Admin` that users import: that of the core, with all features."""
 
 from redbroker.admin.client import Admin as CoreAdmin
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.connection import Connection
 
 
@@ -35,3 +36,4 @@ class Admin(CoreAdmin):
     """
 
     _connection_class = Connection
+    _extensions = ADMIN_EXTENSIONS

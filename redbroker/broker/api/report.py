@@ -19,7 +19,8 @@ from typing import Any
 import orjson
 
 from redbroker.admin.reports import ReportRequest
-from redbroker.admin.reports.index import Builder, find_builder
+from redbroker.admin.reports.extensions import Builder
+from redbroker.admin.reports.index import find_builder
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, hide_redis_addresses
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
@@ -107,7 +108,7 @@ async def report(request: Any, ctx: RequestContext) -> Any:
     if request.report == "permission":
         require_named_permission(request, ctx)
         return API.Response(json=b"null")
-    build_report = find_builder(request.report)
+    build_report = find_builder(request.report, ctx.broker.extensions.admin)
     if build_report is None:
         raise build_older_worker_error()
     loads_jobs = request.report in JOB_REPORTS

@@ -52,7 +52,7 @@ class Exporter:
         self._memory = RecentMemory(broker.engine.storage, broker.settings.key_prefix)
         self._series = PartitionSeries()
         self._turns = GroupTurns()
-        self._problems = ProblemSeries(broker.engine)
+        self._problems = ProblemSeries(broker.engine, broker.extensions.admin)
         self._quorum_text = b""
         self._masters_text = b""
         self._state_text = b""

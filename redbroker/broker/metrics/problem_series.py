@@ -24,6 +24,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.log.survey import LogSurvey
@@ -45,8 +46,9 @@ DELAY_MAX_S = 120.0
 class ProblemSeries:
     """What one worker knows of the list. It is empty unless the worker is the controller."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, extensions: ReportExtensions) -> None:
         self._engine = engine
+        self._extensions = extensions
         self._storage_task: asyncio.Task[None] | None = None
         self._forget()
 
@@ -77,7 +79,9 @@ class ProblemSeries:
         if self.is_work_due():
             self._known_until_s = min(self._known_until_s, time.monotonic() + LATE_S)
         try:
-            state, _ = await asyncio.gather(load_storage_state(self._engine), self._refresh_dismissals())
+            state, _ = await asyncio.gather(
+                load_storage_state(self._engine, self._extensions), self._refresh_dismissals()
+            )
             self._store_storage(state)
         except Exception:
             self._storage = None
@@ -120,14 +124,14 @@ class ProblemSeries:
         """Add the losses that reading the lags has revealed."""
         state = self._storage
         if state is not None and not state.stops_reports:
-            updated_state = await update_storage_state(self._engine, state)
+            updated_state = await update_storage_state(self._engine, self._extensions, state)
             if self._storage is state:  # otherwise a later scrape has read a newer one
                 self._store_storage(updated_state)
 
     async def _try_work(self, group_lags: Mapping[str, GroupLag | KafkaError], survey: LogSurvey) -> bool:
         if not self._has_reports():
             return False
-        facts, dead_letters = await load_work(self._engine, group_lags, survey)
+        facts, dead_letters = await load_work(self._engine, self._extensions, group_lags, survey)
         if not facts.is_complete or not self._has_reports():
             return False
         problems = build_service_map(facts, dead_letters, ReportRequest())["problems"]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import anyio
 from starlette.responses import PlainTextResponse
 
-from redbroker.admin.wiring import preload_all
+from redbroker.app.wiring.admin_extensions import preload_admin_features
 from redbroker.app.wiring.connection import Connection
 from redbroker.base.errors import KafkaError
 from redbroker.broker.audit import Audit
@@ -119,7 +119,7 @@ async def open_application(
 ) -> AsyncIterator[ASGIApp]:
     """Open the storage, and yield the application. Meanwhile, background tasks keep current what the pages use."""
     preload_reading()
-    preload_all()
+    preload_admin_features()
     connection = Connection(settings)
     connection.api = "console"
     async with connection:

@@ -70,7 +70,7 @@ async def show_dead_letter_topics(request: Request) -> Response:
         newest = recent.letters[0] if recent.letters else None
         rows.append({"topic": topic.name, "counts": counts, "newest": newest})
     rows.sort(key=lambda row: -row["newest"].record.timestamp if row["newest"] else 0)
-    all_retries = await find_waiting_retries(console.engine)
+    all_retries = await find_waiting_retries(console.cluster)
     retries = [
         retry
         for retry in all_retries

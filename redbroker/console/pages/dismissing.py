@@ -12,6 +12,7 @@ from redbroker.admin.dead_letters.lease import BusyError
 from redbroker.admin.dead_letters.letters import count_by_state, resolve_span
 from redbroker.admin.dead_letters.resending import Selection
 from redbroker.admin.dead_letters.senders import RedisSender
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.forms import read_form
@@ -72,7 +73,7 @@ async def dismiss_dead_letters(request: Request) -> Response:
     busy_reason = ""
     next_offsets = starts
     try:
-        sender = RedisSender(console.connection, topic, get_user(request))
+        sender = RedisSender(console.connection, ADMIN_EXTENSIONS, topic, get_user(request))
         outcome = await dismiss(sender, (starts, ends), selection.includes, seconds_max=REQUEST_S)
     except BusyError as error:
         busy_reason = str(error)

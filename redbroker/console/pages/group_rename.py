@@ -11,6 +11,7 @@ from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.groups import load_offsets
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import RenamePlan, plan_rename
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
@@ -51,7 +52,7 @@ async def show_rename(request: Request) -> Response:
 async def rename(request: Request) -> Response:
     """Rename a group, and open its page again, which shows the outcome and what is left: `POST /group/rename?…`."""
     plan = await _load_plan(request)
-    create_sender = partial(RedisSender, get_console(request).connection, caller=get_user(request))
+    create_sender = partial(RedisSender, get_console(request).connection, ADMIN_EXTENSIONS, caller=get_user(request))
     moved_count = await rename_group(get_cluster(request), plan, create_sender, seconds_max=REQUEST_S)
     query = urlencode({**request.query_params, "result": moved_count})
     return RedirectResponse(f"/group/rename?{query}", 303)

@@ -6,6 +6,7 @@ from starlette.routing import Route
 
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.memory import KINDS, measure_memory
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console.context import get_console, get_user
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import render_page
@@ -24,7 +25,7 @@ async def show_memory(request: Request) -> Response:
     report_request = ReportRequest(
         sees_topic=user.sees_topic, sees_group=user.sees_group, redact_error=user.redact, allows=user.allows
     )
-    report = await measure_memory(get_console(request).engine, report_request)
+    report = await measure_memory(get_console(request).engine, ADMIN_EXTENSIONS, report_request)
     return render_page(
         request, "memory.html", report=report, rows=listing.select_page(report["parts"]), listing=listing, kinds=KINDS
     )

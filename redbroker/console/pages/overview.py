@@ -67,7 +67,7 @@ async def show_overview(request: Request) -> Response:
         may_forget=user.may_change(Permission.ALTER_CLUSTER, CLUSTER_NAME),
         losses=[loss for loss in storage.losses or () if user.sees_topic(loss.topic)],
         masters=storage.masters,
-        shards=storage.shards,
+        voters=storage.voters,
         topics=topics[:ROWS],
         topic_count=len(topics),
         retry_topic_count=len(retry_topics),

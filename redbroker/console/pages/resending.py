@@ -19,6 +19,7 @@ from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.dead_letters.targets import explain_not_shown
 from redbroker.admin.repeats import check_resend
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
@@ -156,7 +157,7 @@ async def resend_dead_letters(request: Request) -> Response:
     busy_reason = ""
     next_offsets = dict(starts)
     try:
-        sender = RedisSender(console.connection, topic, user)
+        sender = RedisSender(console.connection, ADMIN_EXTENSIONS, topic, user)
         outcome = await resend(sender, selection, span=(starts, ends), seconds_max=REQUEST_S, refusal=explain_refusal)
     except BusyError as error:
         busy_reason = str(error)

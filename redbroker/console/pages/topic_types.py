@@ -7,6 +7,7 @@ from starlette.routing import Route
 
 from redbroker.admin.reports.declarations import DeclarationRow, UndeclaredRow, load_declarations
 from redbroker.app.shapes.shape import decode_shape, list_fields, make_unknown_shape
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import render_page
@@ -65,7 +66,7 @@ async def show_types(request: Request) -> Response:
     """Show the fields that senders and groups have declared: `/topics/NAME/types?page=…`."""
     topic = await load_topic(request)
     report_request = get_user(request).build_report_request()._replace(options={"topics": topic.name})
-    report = await load_declarations(get_console(request).engine, report_request)
+    report = await load_declarations(get_console(request).engine, ADMIN_EXTENSIONS, report_request)
     rows, unknown_rows = list_field_rows(report["declarations"])
     listing = Listing(request, FIELDS_SHOWN)
     return render_page(

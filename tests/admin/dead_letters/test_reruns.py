@@ -13,6 +13,7 @@ from redbroker import BatchContext, Connection, Consumer, Context, RedBroker, Re
 from redbroker.admin.dead_letters import siblings
 from redbroker.admin.dead_letters.reruns import plan_rerun, rerun
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.retry_topics import format_group_retry_topic
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.interface import require_redis
@@ -284,7 +285,7 @@ async def test_each_rerun_with_exactly_once_sends_its_delayed_job(
     options: dict[str, Any] = {"exactly_once": True, "retry": Retry(attempts=2), "batch": batch}
     orders.subscribe(group="billing", **options)(bill_all if batch else bill)
     async with app:
-        cluster = OverRedis(require_redis(app.connection.engine))
+        cluster = OverRedis(require_redis(app.connection.engine), ADMIN_EXTENSIONS)
         await orders.send(7)
         for _ in range(2):
             await asyncio.sleep(20)

@@ -15,6 +15,7 @@ from redbroker.admin.dead_letters.resend_plan import plan_resend
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.interface import require_redis
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
@@ -141,7 +142,7 @@ async def resend_some(app: RedBroker, cluster: OverRedis, model: Model, dlq: str
     topic = cluster.get_topics()[dlq]
     preview = await plan_resend(cluster, topic, selection)
     expected_count = model.resend(dlq, list(map(to_failure, chosen)), only_failed_group=only_failed_group)
-    outcome = await resend(RedisSender(app.connection, topic), selection)
+    outcome = await resend(RedisSender(app.connection, ADMIN_EXTENSIONS, topic), selection)
     assert (outcome.sent.total(), outcome.skipped, outcome.missing) == (expected_count, {}, set())
     assert (preview.targets, preview.merged_count) == (outcome.sent, outcome.merged_count)
 
@@ -156,7 +157,7 @@ async def test_each_group_handles_each_record_as_often_as_the_model(valkey: Serv
     calls = Counter[Call]()
     app = build_app(valkey.url, model, calls)
     async with app:
-        cluster = OverRedis(require_redis(app.connection.engine))
+        cluster = OverRedis(require_redis(app.connection.engine), ADMIN_EXTENSIONS)
         for step in range(STEPS):
             model.broken = {group for group in groups if draw.random() < 0.6}
             action = draw.choice(["send", "resend", "resend", "rerun"]) if step > 1 else "send"

@@ -14,6 +14,7 @@ from redbroker.admin.remote import log as remote_log
 from redbroker.admin.remote.producer import PortProducer
 from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.admin.reports import catalog
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.quotas import make_overdrawn_error
 from redbroker.client.remote import brokers, channel, login
@@ -243,7 +244,7 @@ async def test_another_worker_continues_if_one_hangs_or_is_killed(
     assert brokers.RESPONSE_S < connection.RETRY_S
     with WorkerProcess(valkey.url) as first, WorkerProcess(valkey.url) as second:
         addresses = ",".join(f"127.0.0.1:{each.wait_ready()}" for each in (first, second))
-        async with ThroughPort.open(Settings(bootstrap_server=addresses), str) as port:
+        async with ThroughPort.open(Settings(bootstrap_server=addresses), ADMIN_EXTENSIONS, str) as port:
             topic = await port.ensure_topic("orders")
             producer = PortProducer(port)
             await producer.send("orders", b"before", key=b"k", headers=())
@@ -263,7 +264,7 @@ async def test_one_holder_marks_letters_and_only_those_that_exist(teams: Teams) 
     settings = Settings(
         bootstrap_server=f"sasl_plaintext://{teams.servers.addresses['sasl_plaintext']}", kafka_username="alice"
     )
-    async with ThroughPort.open(settings, lambda: "alice-secret") as port:
+    async with ThroughPort.open(settings, ADMIN_EXTENSIONS, lambda: "alice-secret") as port:
         await port.ensure_topic("a.marked")
         producer = PortProducer(port)
         producer.send_nowait("a.marked", b"v", key=None, headers=(), partition=1)
@@ -294,8 +295,8 @@ async def test_a_reader_waits_at_the_worker_until_a_record_arrives(
         bootstrap_server=f"sasl_plaintext://{teams.servers.addresses['sasl_plaintext']}", kafka_username="alice"
     )
     async with (
-        ThroughPort.open(settings, lambda: "alice-secret") as port,
-        ThroughPort.open(settings, lambda: "alice-secret") as other_port,
+        ThroughPort.open(settings, ADMIN_EXTENSIONS, lambda: "alice-secret") as port,
+        ThroughPort.open(settings, ADMIN_EXTENSIONS, lambda: "alice-secret") as other_port,
     ):
         await port.ensure_topic("a.awaited")
         await other_port.ensure_topic("a.awaited")

@@ -19,6 +19,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.renaming import retry_mover
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import plan_rename
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.interface import require_redis
 from tests.support.repetitions import seeds
@@ -96,9 +97,9 @@ class Process:
 
 
 async def rename(connection: Connection, old: str, new: str, **options: Any) -> int:
-    cluster = OverRedis(require_redis(connection.engine))
+    cluster = OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS)
     plan = await plan_rename(cluster, old, new)
-    return await rename_group(cluster, plan, partial(RedisSender, connection), **options)
+    return await rename_group(cluster, plan, partial(RedisSender, connection, ADMIN_EXTENSIONS), **options)
 
 
 async def rename_despite_kills(url: str, old: str, new: str, random: Random) -> None:
@@ -134,7 +135,9 @@ async def test_each_record_is_handled_as_without_a_rename(valkey: Server, seed: 
             await rename_despite_kills(valkey.url, old, new, random)
         if random.random() < 0.5:
             async with Connection(valkey.url) as connection:
-                await delete_groups_with_retry_topics(OverRedis(require_redis(connection.engine)), [old])
+                await delete_groups_with_retry_topics(
+                    OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS), [old]
+                )
     async with program.build_app(names[-1]):
         await asyncio.sleep(5 * BACKOFF_S)
 

@@ -13,6 +13,7 @@ from redbroker.admin.dead_letters.letters import count_by_state
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import ReportRequest, dead_letters
 from redbroker.admin.reports.dead_letters import load_open_dead_letters
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.dead_letter_states import store_letter_states
 from redbroker.engine.log.survey import LogSurvey
@@ -162,7 +163,9 @@ async def test_a_flood_is_counted_whole_but_read_in_part(
     await dismiss(connection, "parked", 0, 1, 19)
     rows = await load_open_dead_letters(connection.engine, ReportRequest())
     assert {row["group"]: (row["open"], row["is_partial"]) for row in rows} == {"a": (8, True), None: (9, True)}
-    states = await count_by_state(OverRedis(connection.engine), connection.engine.topics.all()["parked"])
+    states = await count_by_state(
+        OverRedis(connection.engine, ADMIN_EXTENSIONS), connection.engine.topics.all()["parked"]
+    )
     assert states["open"] == 17
     await count(connection)
     assert await count(connection) == {("parked", "a"): 17}

@@ -4,6 +4,7 @@ import pytest
 
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.work import load_work
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.groups.offsets import Commit
 from tests.support.engines import engine_on
 from tests.support.servers import Server
@@ -26,5 +27,5 @@ async def test_an_internal_topic_of_kafka_streams_belongs_to_the_group_with_the_
         await engine.topics.create(topic, 1)
         for group in ("shop", "shop-eu"):
             await engine.offsets.commit(group, [Commit(topic, 0, 0)])
-        rows = await load_work(engine, ReportRequest(topic))
+        rows = await load_work(engine, ADMIN_EXTENSIONS, ReportRequest(topic))
     assert [(row["kind"], row["owner"]) for row in rows] == [("internal", owner) for owner in owners]

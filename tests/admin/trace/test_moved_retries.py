@@ -13,6 +13,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import plan_rename
 from redbroker.admin.trace.outcomes import AFTER_REPAIR, MOVED_RETRY
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.log.dead_letter_states import store_letter_states
 from tests.admin.trace.test_timeline import list_states
 from tests.admin.trace.tracing import trace
@@ -27,7 +28,7 @@ class Shop:
     def __init__(self, url: str, connection: Connection) -> None:
         self._url = url
         self._connection = connection
-        self.cluster = OverRedis(connection.engine)
+        self.cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
 
     async def serve(self, group: str, *orders: str, error: type[Exception] | None = None, seconds: int = 10) -> None:
         app = RedBroker(self._url)
@@ -45,11 +46,11 @@ class Shop:
 
     async def rename(self, old: str, new: str, *, retries_only: bool = False) -> None:
         plan = await plan_rename(self.cluster, old, new, retries_only=retries_only)
-        await rename_group(self.cluster, plan, partial(RedisSender, self._connection))
+        await rename_group(self.cluster, plan, partial(RedisSender, self._connection, ADMIN_EXTENSIONS))
 
     async def repair(self, offset: int) -> None:
         await self.cluster.reload_topics()
-        sender = RedisSender(self._connection, self.cluster.get_topics()["orders.dlq"])
+        sender = RedisSender(self._connection, ADMIN_EXTENSIONS, self.cluster.get_topics()["orders.dlq"])
         await resend(sender, Selection(positions={(0, offset)}, only_failed_group=True))
 
     async def load_states(self, order: str) -> dict[str, str]:

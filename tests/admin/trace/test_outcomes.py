@@ -10,6 +10,7 @@ from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.repeats import check_reruns, check_resend
 from redbroker.admin.trace.outcomes import MAYBE_HANDLED_AGAIN, NOT_COMMITTED, WAITS_AGAIN
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.features.jobs.admin.queue_removal import empty_queue
 from tests.admin.trace.test_timeline import build_shop, list_states
@@ -34,7 +35,7 @@ async def test_only_the_jobs_that_were_emptied_are_cancelled(valkey: Server) -> 
     sender = RedBroker(valkey.url)
     mails = sender.queue("mails", value=str, partitions=1)
     async with sender.sending():
-        cluster = OverRedis(sender.connection.engine)
+        cluster = OverRedis(sender.connection.engine, ADMIN_EXTENSIONS)
         for is_emptied in (True, False, True, False):
             await mails.send("hello", key="7")
             if is_emptied:
@@ -58,7 +59,7 @@ async def test_a_deleted_topic_with_failures_is_noted(valkey: Server, deleted_to
         await asyncio.sleep(10)
     operator = RedBroker(valkey.url)
     async with operator.sending():
-        cluster = OverRedis(operator.connection.engine)
+        cluster = OverRedis(operator.connection.engine, ADMIN_EXTENSIONS)
         assert (await trace(cluster, "7")).notes == []
         await operator.connection.engine.topics.delete(deleted_topic)
         [note] = (await trace(cluster, "7")).notes
@@ -68,16 +69,19 @@ async def test_a_deleted_topic_with_failures_is_noted(valkey: Server, deleted_to
 async def test_a_corrected_record_is_not_done_because_another_one_was_repaired(valkey: Server) -> None:
     operator = RedBroker(valkey.url)
     async with operator.sending():
-        cluster = OverRedis(operator.connection.engine)
+        cluster = OverRedis(operator.connection.engine, ADMIN_EXTENSIONS)
         async with build_shop(valkey.url) as shop:
             await shop.send("orders", "bad", key=b"6")
             await shop.send("orders", "bad", key=b"7")
             await asyncio.sleep(5)
             letters = cluster.get_topics()["orders.dlq"]
             repair = Selection(positions={(0, 0)}, only_failed_group=True)
-            await resend(RedisSender(operator.connection, letters), repair)
+            await resend(RedisSender(operator.connection, ADMIN_EXTENSIONS, letters), repair)
             await asyncio.sleep(120)
-        await resend(RedisSender(operator.connection, letters), Selection(positions={(0, 1)}, corrected=b"good"))
+        await resend(
+            RedisSender(operator.connection, ADMIN_EXTENSIONS, letters),
+            Selection(positions={(0, 1)}, corrected=b"good"),
+        )
         timeline = await trace(cluster, "7")
     assert [states["billing"] for states in list_states(timeline)] == ["resent", "waiting"]
     assert timeline.lines[0].outcomes[0].detail == "It was resent with a corrected value, as orders:0:2."
@@ -103,7 +107,7 @@ async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
     async with app:
         await app.send("orders", "bad", key=b"7")
         await asyncio.sleep(10)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         timeline = await trace(cluster, "7")
         topic = cluster.get_topics()["alerts"]
         record = timeline.lines[1].record
@@ -139,7 +143,7 @@ async def test_a_dead_letter_behind_a_waiting_record_may_be_handled_again_unless
 
     operator = RedBroker(valkey.url)
     async with operator.sending():
-        cluster = OverRedis(operator.connection.engine)
+        cluster = OverRedis(operator.connection.engine, ADMIN_EXTENSIONS)
 
         async def examine() -> tuple[str, int, int]:
             """Return the detail of the record `behind`, and the numbers of notes and repeats before a resend."""
@@ -177,5 +181,5 @@ async def test_a_job_that_has_expired_is_neither_done_nor_cancelled(valkey: Serv
         await asyncio.sleep(3)
         async with build_mailer(valkey.url):
             await asyncio.sleep(40)
-        timeline = await trace(OverRedis(sender.connection.engine), "7")
+        timeline = await trace(OverRedis(sender.connection.engine, ADMIN_EXTENSIONS), "7")
     assert [states["mails"] for states in list_states(timeline)] == ["expired", "unknown", "done", "done"]

@@ -16,6 +16,7 @@ from redbroker.admin.trace import partition_search
 from redbroker.admin.trace import search as search_module
 from redbroker.admin.trace.query import Query
 from redbroker.admin.trace.search import Budget, Search, open_search
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.engine import Engine
 from redbroker.engine.janitor.compaction import Compaction
@@ -180,7 +181,7 @@ async def test_all_steps_together_find_each_match_once(
         await topics.write_topic(f"topic-{number}")
     query = Query("order-7", in_values=draw.random() < 0.5)
     expected = {position: place for position, place in topics.matches.items() if query.in_values or place != "value"}
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
 
     search = await begin(cluster, query=query)
     await append(engine, engine.topics.all()["topic-0"], 0, build_keyed(KEY))  # it is newer than the search
@@ -213,7 +214,7 @@ async def test_progress_says_back_to_which_time_all_is_found(engine: Engine) -> 
         topic = await engine.topics.create(f"topic-{number}", 1, {"retention.ms": "-1"})
         await append(engine, topic, 0, *(build_keyed(KEY, at_ms=hour + 5 * number, size=60_000) for hour in hours))
     all_times_ms = sorted(hour + 5 * number for number in range(6) for hour in hours)
-    search = await begin(OverRedis(engine))
+    search = await begin(OverRedis(engine, ADMIN_EXTENSIONS))
     assert (search.progress.searched_count, search.progress.unread_count) == (0, 120)
 
     reached = []
@@ -233,7 +234,7 @@ async def test_the_topic_with_the_newest_records_is_finished_first(engine: Engin
     for day in range(10):
         topic = await engine.topics.create(f"day-{day}", 1, {"retention.ms": "-1"})
         await append(engine, topic, 0, *[build_keyed(KEY, at_ms=day, size=60_000)] * 12)
-    search = await begin(OverRedis(engine))
+    search = await begin(OverRedis(engine, ADMIN_EXTENSIONS))
     while "day-9" not in search.progress.complete_topics:
         await search.step(ONE_ROUND)
     assert sum(found.topic == "day-0" for found in search.found) == 1  # only to learn its time
@@ -242,7 +243,7 @@ async def test_the_topic_with_the_newest_records_is_finished_first(engine: Engin
 async def test_a_step_ends_with_its_time_and_with_the_quota_of_a_page(engine: Engine) -> None:
     topic = await engine.topics.create("orders", 1)
     await append(engine, topic, 0, *[build_keyed(KEY, size=100_000)] * 30)
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     search = await open_search(cluster, QUERY, may_read=cluster.is_readable, now_s=itertools.count().__next__)
     await search.step(Budget(seconds=2))  # each look at the clock takes a second
     assert len(search.found) == 2
@@ -259,7 +260,7 @@ async def test_the_partitions_of_the_key_are_finished_first(engine: Engine) -> N
         if partition in key_partitions:
             await append(engine, topic, partition, build_keyed(KEY))
         await append(engine, topic, partition, *[build_keyed(b"other", size=50_000)] * 8)
-    search = await begin(OverRedis(engine))
+    search = await begin(OverRedis(engine, ADMIN_EXTENSIONS))
     while not search.progress.has_searched_key_partitions:
         await search.step(ONE_ROUND)
     assert {found.partition for found in search.found} == key_partitions
@@ -272,7 +273,7 @@ async def test_a_long_partition_of_the_key_does_not_hide_a_new_header_in_another
     await append(engine, topic, min(key_partitions), *[build_keyed(b"other", size=200_000)] * 30)
     other_partition = min(set(range(4)) - key_partitions)
     await append(engine, topic, other_partition, build_batch([Record(0, 1_000, None, b"", [("id", KEY)])]))
-    search = await begin(OverRedis(engine))
+    search = await begin(OverRedis(engine, ADMIN_EXTENSIONS))
     while not search.found:
         await search.step(ONE_ROUND)
     assert not search.progress.has_searched_key_partitions
@@ -282,7 +283,7 @@ async def test_a_cursor_gives_no_access_to_a_topic_that_may_not_be_read(engine: 
     for name in ("orders", "salaries"):
         topic = await engine.topics.create(name, 1)
         await append(engine, topic, 0, *[build_keyed(KEY, size=100_000)] * 2)
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     of_admin = await begin(cluster)
     await of_admin.step(ONE_ROUND)
     assert {found.topic for found in of_admin.found} == {"orders", "salaries"}
@@ -294,7 +295,7 @@ async def test_a_cursor_gives_no_access_to_a_topic_that_may_not_be_read(engine: 
 
 async def test_a_wrong_cursor_is_refused(engine: Engine) -> None:
     await append(engine, await engine.topics.create("orders", 1), 0, build_keyed(KEY))
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     cursor = (await begin(cluster)).cursor
     for wrong_cursor in ("", "x", cursor[:-3], cursor[:8], cursor + "+", cursor[:8] + "ä", cursor[:20] + cursor[24:]):
         with pytest.raises(UsageError, match="begin the trace again"):
@@ -308,7 +309,7 @@ async def test_a_damaged_batch_is_reported_and_its_topic_is_never_complete(engin
     compressed = build_batch([Record(0, 1_000, KEY, b"")], "gzip")
     damaged = compressed[:HEADER_BYTES].ljust(len(compressed), b"?")
     await append(engine, topic, 0, *[build_keyed(KEY, size=100_000)] * 3, damaged)
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     search = await begin(cluster)
     await search.step(ONE_ROUND)
     [fault] = search.progress.faults
@@ -324,7 +325,7 @@ async def test_an_open_transaction_is_reported(engine: Engine) -> None:
     topic = await engine.topics.create("orders", 1)
     await append(engine, topic, 0, build_keyed(KEY))
     await LogWriter(engine.log, topic, 1).write((KEY, b"open"))
-    search = await search_all(OverRedis(engine))
+    search = await search_all(OverRedis(engine, ADMIN_EXTENSIONS))
     assert list_positions(search) == [("orders", 0, 0)]
     assert search.progress.faults == (
         "orders:0 had an open transaction when this trace began, so its records from offset 1 on are not searched.",
@@ -337,9 +338,9 @@ async def test_a_cursor_remembers_what_a_transaction_has_hidden(engine: Engine) 
     writer = LogWriter(engine.log, topic, 1)
     await writer.write((b"other", b"open"))
     await append(engine, topic, 0, build_keyed(KEY))
-    first = await begin(OverRedis(engine))
+    first = await begin(OverRedis(engine, ADMIN_EXTENSIONS))
     await writer.end(commit=True)
-    search = await search_all(OverRedis(engine), first.cursor)
+    search = await search_all(OverRedis(engine, ADMIN_EXTENSIONS), first.cursor)
     assert list_positions(search) == [("orders", 0, 0)]
     [fault] = search.progress.faults
     assert "from offset 1 on are not searched" in fault
@@ -354,20 +355,20 @@ async def test_a_partition_that_fails_is_reported_and_tried_again_from_the_curso
     async def fail(*_arguments: Any, **_options: Any) -> list[KafkaError]:
         return [KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis does not respond.")]
 
-    broken_cluster = OverRedis(engine)
+    broken_cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     monkeypatch.setattr(broken_cluster, method, fail)
     search = await search_all(broken_cluster)
     assert not search.can_step
     assert not search.progress.is_finished
     assert search.progress.faults == ("orders:0 cannot be read: Redis does not respond.",)
-    search = await search_all(OverRedis(engine), search.cursor)
+    search = await search_all(OverRedis(engine, ADMIN_EXTENSIONS), search.cursor)
     assert list_positions(search) == [("orders", 0, 0)]
 
 
 async def test_records_that_are_deleted_during_a_search_end_it(engine: Engine) -> None:
     topic = await engine.topics.create("orders", 1)
     await append(engine, topic, 0, *[build_keyed(KEY, size=20_000)] * 30)
-    search = await begin(OverRedis(engine))
+    search = await begin(OverRedis(engine, ADMIN_EXTENSIONS))
     await search.step(ONE_ROUND)
     await engine.log.trim([(topic, 0, 25)])
     await search.step(EVERYTHING)
@@ -376,7 +377,7 @@ async def test_records_that_are_deleted_during_a_search_end_it(engine: Engine) -
 
 
 async def test_a_cursor_is_not_used_for_a_new_topic_of_the_same_name(engine: Engine) -> None:
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     await append(engine, await engine.topics.create("orders", 1), 0, build_keyed(b"other"))
     cursor = (await begin(cluster)).cursor
     await engine.topics.delete("orders")
@@ -404,7 +405,7 @@ async def test_a_compacted_topic_gives_what_a_consumer_reads(
         while await Compaction(engine.storage, engine.log.partitions, partition, engine.settings, JanitorStats()).run():
             pass
         offsets = [offset for offset, _ in await read_committed(engine.log, topic)]
-        search = await search_all(OverRedis(engine))
+        search = await search_all(OverRedis(engine, ADMIN_EXTENSIONS))
     assert len(offsets) < offsets[-1]
     assert [found.record.offset for found in search.found] == offsets
 
@@ -414,5 +415,5 @@ async def test_records_in_the_bucket_are_found(valkey: Any, tmp_path: Path) -> N
         topic = await copied_topic(engine, batches=100)
         _, local_start, _ = await local_range(engine, topic)
         assert local_start > 100
-        search = await search_all(OverRedis(engine), query=Query("k"))
+        search = await search_all(OverRedis(engine, ADMIN_EXTENSIONS), query=Query("k"))
     assert [found.record.offset for found in search.found] == list(range(200))

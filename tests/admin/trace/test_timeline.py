@@ -19,6 +19,7 @@ from redbroker.admin.trace.lines import Timeline
 from redbroker.admin.trace.query import Query
 from redbroker.admin.trace.search import Budget, open_search
 from redbroker.admin.trace.timeline import HIDDEN_TOPICS_NOTE, build_timeline
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.engine.groups.offsets import Commit
 from redbroker.features.jobs.admin import queues
@@ -70,7 +71,7 @@ async def test_a_dead_letter_is_found_although_the_search_has_not_seen_it(valkey
     sender = RedBroker(valkey.url)
     async with sender.sending():
         await sender.send("orders", "bad", key=b"7")
-        cluster = OverRedis(sender.connection.engine)
+        cluster = OverRedis(sender.connection.engine, ADMIN_EXTENSIONS)
         search = await open_search(cluster, Query("7"), may_read=cluster.is_readable)
         await search.step(Budget())
         async with shop:
@@ -83,7 +84,7 @@ async def test_a_dead_letter_is_found_although_the_search_has_not_seen_it(valkey
 
 @virtual_time
 async def test_a_dead_letter_stands_for_its_deleted_original(connection: Connection) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     await cluster.delete_records(cluster.get_topics()["orders"], {0: 1})
     timeline = await trace(cluster, "7")
     assert list_states(timeline) == [{"billing": "dead"}]
@@ -92,7 +93,7 @@ async def test_a_dead_letter_stands_for_its_deleted_original(connection: Connect
 
 @virtual_time
 async def test_deleted_dead_letters_are_noted(connection: Connection) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     await cluster.delete_records(cluster.get_topics()["orders.dlq"], {0: 1})
     [note] = (await trace(cluster, "7")).notes
     assert note.startswith("Old dead letters were deleted from orders.dlq.")
@@ -100,8 +101,10 @@ async def test_deleted_dead_letters_are_noted(connection: Connection) -> None:
 
 @virtual_time
 async def test_a_corrected_record_has_its_own_line(connection: Connection) -> None:
-    cluster = OverRedis(connection.engine)
-    await resend(RedisSender(connection, cluster.get_topics()["orders.dlq"]), Selection(corrected=b"good"))
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
+    await resend(
+        RedisSender(connection, ADMIN_EXTENSIONS, cluster.get_topics()["orders.dlq"]), Selection(corrected=b"good")
+    )
     timeline = await trace(cluster, "7")
     assert list_states(timeline) == [{"billing": "resent", "stock": "done"}, {"billing": "waiting", "stock": "waiting"}]
     assert timeline.lines[1].outcomes[0].detail == NO_MEMBERS
@@ -109,10 +112,10 @@ async def test_a_corrected_record_has_its_own_line(connection: Connection) -> No
 
 @virtual_time
 async def test_a_copy_that_was_resent_after_the_search_is_found(connection: Connection) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     search = await open_search(cluster, Query("7"), may_read=cluster.is_readable)
     await search.step(Budget())
-    await resend(RedisSender(connection, cluster.get_topics()["orders.dlq"]), Selection())
+    await resend(RedisSender(connection, ADMIN_EXTENSIONS, cluster.get_topics()["orders.dlq"]), Selection())
     timeline = await build_timeline(cluster, search, may_read=cluster.is_readable)
     assert list_states(timeline) == [{"billing": "waiting", "stock": "waiting"}]
 
@@ -122,7 +125,7 @@ async def test_nothing_is_done_if_the_dead_letters_exceed_the_budget(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(copy_reader, "BYTES_MAX", 0)
-    timeline = await trace(OverRedis(connection.engine), "7")
+    timeline = await trace(OverRedis(connection.engine, ADMIN_EXTENSIONS), "7")
     assert list_states(timeline) == [{"billing": "dead", "stock": "unknown"}]
     assert "orders.dlq is too large" in timeline.lines[0].outcomes[1].detail
 
@@ -139,12 +142,14 @@ async def test_a_large_dead_letter_topic_is_read_from_the_time_of_the_record(
     await connection.engine.offsets.commit("stock", [Commit("orders", 0, 2)])
     monkeypatch.setattr(copy_reader, "BYTES_MAX", 100)
     monkeypatch.setattr(copy_reader, "SMALL_LOG_BYTES", 100)
-    assert list_states(await trace(OverRedis(connection.engine), "8")) == [{"billing": "waiting", "stock": "done"}]
+    assert list_states(await trace(OverRedis(connection.engine, ADMIN_EXTENSIONS), "8")) == [
+        {"billing": "waiting", "stock": "done"}
+    ]
 
 
 @virtual_time
 async def test_nothing_is_done_while_a_transaction_hides_dead_letters(connection: Connection) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     async with Producer(connection, transactional_id="slow") as producer, producer.transaction() as transaction:
         transaction.send("orders.dlq", b"later", partition=0)
         await asyncio.sleep(1)
@@ -154,7 +159,7 @@ async def test_nothing_is_done_while_a_transaction_hides_dead_letters(connection
 
 @virtual_time
 async def test_a_user_of_the_console_gets_nothing_of_an_unreadable_dead_letter(connection: Connection) -> None:
-    timeline = await trace(OverRedis(connection.engine), "7", may_read=lambda name: name == "orders")
+    timeline = await trace(OverRedis(connection.engine, ADMIN_EXTENSIONS), "7", may_read=lambda name: name == "orders")
     billing, _ = timeline.lines[0].outcomes
     assert (billing.state, billing.detail) == ("unknown", HIDDEN_FAILURES)
     assert timeline.notes == [HIDDEN_TOPICS_NOTE]
@@ -166,7 +171,7 @@ async def test_passed_on_headers_of_a_retry_make_no_retry(connection: Connection
     headers = {"attempt": "1", "group": "billing", "origin": "orders/0/0/1", "due-ms": "5"}
     async with Producer(connection) as producer:
         await producer.send("mails", b"hi", key=b"9", headers={f"redbroker-{k}": v for k, v in headers.items()})
-    [line] = (await trace(OverRedis(connection.engine), "9")).lines
+    [line] = (await trace(OverRedis(connection.engine, ADMIN_EXTENSIONS), "9")).lines
     assert (line.origin.topic, line.outcomes) == ("mails", ())
 
 
@@ -179,14 +184,14 @@ async def test_copies_of_a_deleted_group_still_show_whatever_their_headers_say(c
         await producer.send("orders.gone.retry-2", b"", key=b"9", headers=headers | retry_headers)
         forged_headers = {"redbroker-origin": f"orders/{largest}/{largest}/{largest}"}
         await producer.send("orders.dlq", b"", key=b"9", headers=headers | forged_headers)
-    timeline = await trace(OverRedis(connection.engine), "9")
+    timeline = await trace(OverRedis(connection.engine, ADMIN_EXTENSIONS), "9")
     assert list_states(timeline) == [{"gone": "unknown"}, {"gone": "dead"}]
     assert timeline.lines[1].timestamp_ms == timeline.lines[1].record.timestamp
 
 
 @virtual_time
 async def test_a_plain_consumer_is_done_when_it_has_committed(connection: Connection) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     options = {"group_id": "audit", "auto_offset_reset": "earliest", "enable_auto_commit": False}
     async with Consumer("orders", storage=connection, **options) as consumer:
         await anext(aiter(consumer))
@@ -204,7 +209,7 @@ async def test_a_stream_application_is_shown_like_a_group(valkey: Server) -> Non
         for word in ("1", "one"):
             await numbers.send(word, key=b"7")
         await asyncio.sleep(10)
-        timeline = await trace(OverRedis(app.connection.engine), "7")
+        timeline = await trace(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), "7")
     lines = [line for line in timeline.lines if line.origin.topic == "numbers"]
     assert list_states(Timeline(lines)) == [{"totals": "done"}, {"totals": "dead"}]
     assert not lines[0].outcomes[0].can_rerun
@@ -224,7 +229,7 @@ async def test_the_states_of_unfinished_and_cancelled_jobs(valkey: Server) -> No
             raise ConnectionError("no server")
 
     async with app:
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         for mail, unique in (("slow", None), ("failing", None), ("withdrawn", None), ("unique", "u")):
             await mails.send(mail, key="7", unique=unique)
             await asyncio.sleep(2)
@@ -253,7 +258,7 @@ async def test_delayed_jobs_are_searched_in_pages_and_within_a_limit(
     async with app.sending():
         for number in range(11):
             await mails.send(f"mail {number}", key="7" if number % 2 else "77", delay=100 + number)
-        cluster = OverRedis(app.connection.engine)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         assert list_states(await trace(cluster, "7")) == [{"mails": "delayed"}] * 5
         monkeypatch.setattr(delayed_search, "SEARCHED_RECORDS_MAX", 5)
         timeline = await trace(cluster, "7")
@@ -270,7 +275,7 @@ async def test_the_found_records_are_shown_although_their_states_cannot_be_loade
         async def load_report(self, *_: Any, **__: str) -> Any:
             raise KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, "Redis is unreachable.")
 
-    timeline = await trace(BrokenCluster(connection.engine), "7")
+    timeline = await trace(BrokenCluster(connection.engine, ADMIN_EXTENSIONS), "7")
     assert list_states(timeline) == [{}, {}]
     assert timeline.notes[0].endswith("cannot be loaded: Redis is unreachable.")
     assert not timeline.is_complete
@@ -292,9 +297,15 @@ async def test_a_job_is_found_by_its_arguments_also_when_only_its_dead_letter_is
         await mails.send("remind of order 7", delay=1_000)
         await asyncio.sleep(5)
         engine = app.connection.engine
-        assert list_states(await trace(OverRedis(engine), "7")) == [{"mails": "dead"}, {"mails": "delayed"}]
+        assert list_states(await trace(OverRedis(engine, ADMIN_EXTENSIONS), "7")) == [
+            {"mails": "dead"},
+            {"mails": "delayed"},
+        ]
         await engine.log.trim([(engine.topics.all()["mails"], 0, 2)])
-        assert list_states(await trace(OverRedis(engine), "7")) == [{"mails": "dead"}, {"mails": "delayed"}]
+        assert list_states(await trace(OverRedis(engine, ADMIN_EXTENSIONS), "7")) == [
+            {"mails": "dead"},
+            {"mails": "delayed"},
+        ]
 
 
 @virtual_time
@@ -303,7 +314,7 @@ async def test_a_failed_report_gives_lines_without_states(connection: Connection
         async def load_report(self, *_: Any, **__: str) -> Any:
             raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "Redis is away.")
 
-    timeline = await trace(FailingCluster(connection.engine), "7")
+    timeline = await trace(FailingCluster(connection.engine, ADMIN_EXTENSIONS), "7")
     assert list_states(timeline) == [{}, {}]
     [note] = timeline.notes
     assert note.endswith("cannot be loaded: Redis is away.")
@@ -312,7 +323,7 @@ async def test_a_failed_report_gives_lines_without_states(connection: Connection
 @virtual_time
 @pytest.mark.parametrize("option", ["", "1", "[[]]", '[["orders", "0", 0, ""]]', '[["orders", 0, 0, ""], 1]'])
 async def test_a_wrong_option_of_a_report_is_refused(connection: Connection, option: str) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     with pytest.raises(UsageError, match="the option records"):
         await cluster.load_report(catalog.ALL_GROUPS_PROGRESS, records=option)
     with pytest.raises(UsageError, match="the option needles"):
@@ -329,7 +340,7 @@ def test_a_kafka_login_gets_states_within_its_permissions(tmp_path: Path) -> Non
                 await queue.send(f"for {queue.name}", key="7", delay="1h")
 
             async def has_settled() -> bool:
-                states = list_states(await trace(OverRedis(app.connection.engine), "7"))
+                states = list_states(await trace(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), "7"))
                 return states[0] == {"a.billing": "dead", "a.stock": "done"}
 
             await until(has_settled)
@@ -337,7 +348,7 @@ def test_a_kafka_login_gets_states_within_its_permissions(tmp_path: Path) -> Non
     async def trace_as(user: str) -> Timeline:
         login = {"kafka_username": user, "kafka_tls_ca_file": str(teams.servers.authority.ca)}
         settings = Settings(bootstrap_server=teams.servers.addresses["sasl_ssl"], **login)
-        async with ThroughPort.open(settings, lambda: PASSWORDS[user]) as port:
+        async with ThroughPort.open(settings, ADMIN_EXTENSIONS, lambda: PASSWORDS[user]) as port:
             return await trace(port, "7")
 
     with running_teams(tmp_path) as teams:
@@ -380,5 +391,5 @@ async def test_the_key_of_a_job_finds_it_and_does_not_make_jobs_wait_for_each_ot
         for _ in range(2):
             await write_invoice.options(key="order-1042").send(1042)
         await asyncio.sleep(5)
-        timeline = await trace(OverRedis(app.connection.engine), "order-1042")
+        timeline = await trace(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), "order-1042")
     assert [line.outcomes[0].state for line in timeline.lines] == ["running", "running"]

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -201,7 +202,7 @@ async def test_doctor_reads_each_lag_once(valkey: Server, read_groups: list[str]
     settings = Settings(storage_url=valkey.url)
     async with open_engine(settings) as engine:
         await create_handled_topics(engine, 1)
-    await examine(settings, EXTENSIONS, finds_problems=finds_problems)
+    await examine(settings, EXTENSIONS, ADMIN_EXTENSIONS, finds_problems=finds_problems)
     assert read_groups == ["billing"]
 
 

@@ -10,6 +10,7 @@ import pytest
 from redbroker.admin.reports.dismissals import store_dismissal
 from redbroker.admin.reports.problem_list import load_problems
 from redbroker.admin.reports.problem_rows import build_problem
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.metrics import problem_series
 from redbroker.broker.metrics.problem_series import SERIES_MAX, ProblemSeries, compute_delay_s, write_problems
@@ -66,7 +67,7 @@ async def test_a_dismissal_shows_in_the_severity(valkey: Server) -> None:
     async with workers(valkey.url, 1) as [worker]:
         await stop_a_group(worker)
         engine = worker.engine
-        problems = await load_problems(engine, LogSurvey(engine.log, engine.status))
+        problems = await load_problems(engine, ADMIN_EXTENSIONS, LogSurvey(engine.log, engine.status))
         await store_dismissal(engine, "stopped:billing", problems, always=False)
         await wait_for_kinds(worker)
         assert b'severity="dismissed"' in await worker.exporter.render()

@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer, RedBroker, TopicPartition
 from redbroker.admin.remote.on_kafka import OnKafka
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.remote.brokers import Brokers
 from redbroker.client.remote.channel import ApiOrName, _build_message, load_api
@@ -209,7 +210,7 @@ async def run_a_job(connection: Connection) -> None:
 
 
 async def change_a_group_on_kafka(connection: Connection) -> None:
-    cluster = OnKafka(connection.engine)
+    cluster = OnKafka(connection.engine, ADMIN_EXTENSIONS)
     await cluster.reload_topics()
     await cluster.move_offsets("billing", {FIRST: 1}, {}, share=False)
     assert (await connection.engine.offsets.fetch("billing"))[FIRST].offset == 1

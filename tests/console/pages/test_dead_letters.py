@@ -18,6 +18,7 @@ from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.records.reader import Reader
 from redbroker.admin.wording import generalize_cause
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console.pages.dead_letters import format_offsets, parse_offsets
 from redbroker.engine.log.log import Append
 from redbroker.security.acls import Operation, ResourceType
@@ -58,7 +59,11 @@ async def orders(connection: Connection) -> list[tuple[bytes, dict[str, Any]]]:
     """The values and headers in `orders`."""
     topic = connection.engine.topics.all()["orders"]
     found = []
-    reader = Reader(OverRedis(connection.engine), topic, *await resolve_span(OverRedis(connection.engine), topic, ()))
+    reader = Reader(
+        OverRedis(connection.engine, ADMIN_EXTENSIONS),
+        topic,
+        *await resolve_span(OverRedis(connection.engine, ADMIN_EXTENSIONS), topic, ()),
+    )
     while not reader.is_done:
         found += [(bytes(record.value or b""), dict(record.headers)) for _, record in await reader.read_records()]
     return found
@@ -201,8 +206,8 @@ def test_the_newest_letters_of_many_are_read_in_their_order(site: Site) -> None:
     async def work(connection: Connection) -> None:
         await fill(connection, 200)
         topic = connection.engine.topics.all()["orders.dlq"]
-        _, ends = await resolve_span(OverRedis(connection.engine), topic, ())
-        found = await read_recent(OverRedis(connection.engine), topic, ends, 150, 10)
+        _, ends = await resolve_span(OverRedis(connection.engine, ADMIN_EXTENSIONS), topic, ())
+        found = await read_recent(OverRedis(connection.engine, ADMIN_EXTENSIONS), topic, ends, 150, 10)
         assert [each.history.offset for each in found.letters] == list(range(199, 49, -1))
         assert found.find_ends_after(100) == {0: 50, 1: 50}
         assert found.find_ends_after(150) == {0: 25, 1: 25}
@@ -223,7 +228,7 @@ def test_messages_that_wait_for_a_retry_are_shown(site: Site) -> None:
         async with app:
             await app.send("visits", "home", key="ann")
             await asyncio.wait_for(failed.wait(), 20)
-            while not await find_waiting_retries(connection.engine):
+            while not await find_waiting_retries(OverRedis(connection.engine, ADMIN_EXTENSIONS)):
                 await connection.engine.topics.reload()
                 await asyncio.sleep(0.05)
 
@@ -246,11 +251,12 @@ def test_two_processes_do_not_resend_at_the_same_time(site: Site) -> None:
         await fill(connection)
         topic = connection.engine.topics.all()["orders.dlq"]
         results = await asyncio.gather(
-            *(resend(RedisSender(connection, topic), Selection()) for _ in range(2)), return_exceptions=True
+            *(resend(RedisSender(connection, ADMIN_EXTENSIONS, topic), Selection()) for _ in range(2)),
+            return_exceptions=True,
         )
         assert sorted(type(each) for each in results if isinstance(each, Exception)) == [BusyError]
         assert len(await orders(connection)) == 8
-        assert (await resend(RedisSender(connection, topic), Selection())).sent.total() == 0
+        assert (await resend(RedisSender(connection, ADMIN_EXTENSIONS, topic), Selection())).sent.total() == 0
 
     site.run(work)
 

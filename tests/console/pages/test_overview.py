@@ -23,7 +23,6 @@ from redbroker.console import checkup, problem_report
 from redbroker.console.checkup import Checkup
 from redbroker.console.history import History
 from redbroker.console.rendering import HERE
-from redbroker.engine import Engine
 from redbroker.engine.health.findings import Finding
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.workers import Workers
@@ -179,7 +178,7 @@ def test_no_part_of_the_page_contradicts_its_headline(site: Site, monkeypatch: p
     wait_until(lambda: "orders" in site.text("/"))
     read = dict(WELL)
 
-    async def load_storage(_: Engine, *, through_worker: bool) -> StorageState:
+    async def load_storage(*_: object, through_worker: bool) -> StorageState:
         return StorageState(masters=read["masters"], missing_workers=read["missing"])
 
     def reader(name: str) -> Any:
@@ -318,7 +317,7 @@ def test_the_checks_run_again_if_a_master_has_another_fault(site: Site, monkeypa
     masters = [Master("a:1", True, rejects="memory")]
     states: list[object] = []
     monkeypatch.setattr(
-        problem_report, "load_storage_state", lambda _, **__: asyncio.sleep(0, StorageState(masters=masters))
+        problem_report, "load_storage_state", lambda *_, **__: asyncio.sleep(0, StorageState(masters=masters))
     )
     monkeypatch.setattr(Checkup, "wait_for_findings", lambda _, state, __: asyncio.sleep(0, states.append(state)))
     site.text("/")

@@ -9,6 +9,7 @@ from redbroker import Connection, RedBroker
 from redbroker.admin.dead_letters.reruns import plan_rerun, rerun
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.security.acls import Operation, ResourceType
 from tests.console.text_browser import Page, TextBrowser
 from tests.support.console import Site, allow, as_alice
@@ -43,7 +44,7 @@ class Shop:
 
             async def is_idle() -> bool:
                 await connection.engine.topics.reload()
-                rows = await OverRedis(connection.engine).load_report(catalog.ALL_GROUPS_LAG)
+                rows = await OverRedis(connection.engine, ADMIN_EXTENSIONS).load_report(catalog.ALL_GROUPS_LAG)
                 names = {name for name in connection.engine.topics.all() if name != "orders.dlq"}
                 has_started = len(self.calls) >= 3 and names <= {row["topic"] for row in rows}
                 return has_started and not any(row["lag"] for row in rows)
@@ -140,7 +141,7 @@ def test_a_dead_letter_whose_record_is_on_its_way_is_sent_only_on_purpose(site: 
     shop = Shop(site)
 
     async def send_again(connection: Connection) -> None:
-        cluster = OverRedis(connection.engine)
+        cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
         await cluster.reload_topics()
         await rerun(cluster, connection, await plan_rerun(cluster, "billing", cluster.get_topics()["orders"], 0, 0))
 

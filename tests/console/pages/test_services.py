@@ -11,6 +11,7 @@ from redbroker import Connection, Context, RedBroker, Retry
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.problems.storage_state import StorageState
 from redbroker.admin.reports.services import ServiceMap, load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console.pages import services
 from redbroker.console.problem_report import ProblemReport
 from redbroker.engine.reports import service_reporter
@@ -101,7 +102,7 @@ async def run_shop(connection: Connection) -> None:
         raise LookupError("no carrier")
 
     async def is_reported() -> bool:
-        links = (await load_service_map(connection.engine, ReportRequest()))["links"]
+        links = (await load_service_map(connection.engine, ADMIN_EXTENSIONS, ReportRequest()))["links"]
         link_count = sum(link["topic"] == "payments" for link in links)
         return link_count == 2 and any(link["open_dead_letters"] for link in links)
 

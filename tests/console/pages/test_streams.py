@@ -9,6 +9,7 @@ import pytest
 from redbroker import Admin, Connection, Producer, RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console import stores
 from redbroker.features.streams.admin.reset import reset_application
 from redbroker.features.streams.storage.applications import Applications
@@ -78,7 +79,7 @@ def test_it_has_a_page_while_it_runs_without_a_topic_and_after_a_reset(site: Sit
         assert "lag 9 records" in await text()
         assert "customers – orders 7" in await text()
         assert "shop stopped deleted topic" in await text("/streams")
-        await reset_application(OverRedis(connection.engine), "shop", Position.parse("end"))
+        await reset_application(OverRedis(connection.engine, ADMIN_EXTENSIONS), "shop", Position.parse("end"))
         assert "This application was reset" in await text()
         assert "shop reset" in await text("/streams")
         async with shop(connection) as app:

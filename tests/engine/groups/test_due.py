@@ -10,6 +10,7 @@ from confluent_kafka import Consumer
 from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -161,7 +162,7 @@ async def test_a_topic_that_a_new_version_has_left_is_harmless(engine: Engine) -
     await start(engine, 3, "payments")
     lag = await load_lag(engine)
     assert (lag.records, lag.due, lag.due_s, lag.not_due) == (3, 0, 0, "left")
-    service_map = await load_service_map(engine, ReportRequest())
+    service_map = await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest())
     [problem] = service_map["problems"]
     assert (problem["severity"], problem["fix"]) == ("info", "redbroker group forget-topic search orders")
     assert [link["topic"] for link in service_map["links"]] == ["payments"]

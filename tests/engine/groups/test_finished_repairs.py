@@ -8,6 +8,7 @@ from redbroker import Connection, RedBroker
 from redbroker.admin.dead_letters.reruns import plan_rerun, rerun
 from redbroker.admin.over_redis import OverRedis
 from redbroker.app.handlers.commit import finished_retries
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic, is_rerun_topic
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.maintenance import Maintenance, load_status
@@ -35,7 +36,7 @@ async def serve(url: str, *orders: str) -> list[str]:
 
 
 async def repair(connection: Connection, offset: int) -> None:
-    cluster = OverRedis(connection.engine)
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
     await cluster.reload_topics()
     plan = await plan_rerun(cluster, "billing", cluster.get_topics()["orders"], 0, offset)
     await rerun(cluster, connection, plan)

@@ -9,6 +9,7 @@ from confluent_kafka import Consumer
 
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import value_or_raise
 from redbroker.base.types import TopicPartition
@@ -87,7 +88,7 @@ async def test_records_between_two_consumers_that_begin_at_the_end_are_listed(
         if arrivals:
             await write(engine, "orders", 0, arrivals, ago_s=0)
         await run_until_it_has_begun()
-    problems = (await load_service_map(engine, ReportRequest()))["problems"]
+    problems = (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))["problems"]
     assert [problem["count"] for problem in problems if problem["kind"] == "skipped_records"] == expected
 
 

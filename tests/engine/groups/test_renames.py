@@ -9,6 +9,7 @@ from redbroker.admin.groups import delete_groups
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.renames import load_all_renames
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.interface import require_redis
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.virtual_time
 async def create_group(connection: Connection, name: str) -> OverRedis:
     await connection.engine.topics.ensure("orders", 1)
     await connection.engine.offsets.commit(name, [Commit("orders", 0, 0)])
-    return OverRedis(require_redis(connection.engine))
+    return OverRedis(require_redis(connection.engine), ADMIN_EXTENSIONS)
 
 
 async def load_new_names(connection: Connection) -> dict[str, str]:

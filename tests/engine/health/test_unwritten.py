@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.offsets import Commit
@@ -36,13 +37,16 @@ async def test_a_scrape_and_doctor_need_few_commands_for_a_topic(
 ) -> None:
     monkeypatch.setattr(memory, "RENEWED_MAX", 0)  # this cost does not grow with the cluster
     settings = Settings(storage_url=valkey.url)
-    empty_count = await count_commands(valkey, examine(settings, EXTENSIONS, finds_problems=True))
+    empty_count = await count_commands(valkey, examine(settings, EXTENSIONS, ADMIN_EXTENSIONS, finds_problems=True))
     async with workers(valkey.url, 1) as [worker]:
         await create_handled_topics(worker.engine, 20)
         await worker.engine.groups.refresh_list()
         counts = [await count_commands(valkey, worker.exporter.render()) for _ in range(3)]
     assert 20 * 16 <= min(counts) <= 20 * 22  # the worker's background tasks can add to one of them
-    assert await count_commands(valkey, examine(settings, EXTENSIONS, finds_problems=True)) <= empty_count + 20 * 40
+    assert (
+        await count_commands(valkey, examine(settings, EXTENSIONS, ADMIN_EXTENSIONS, finds_problems=True))
+        <= empty_count + 20 * 40
+    )
 
 
 async def test_a_partition_whose_records_or_state_are_gone_is_not_unwritten(valkey: Server) -> None:
@@ -157,5 +161,5 @@ async def test_the_loss_of_the_only_retry_is_found(witness: str) -> None:
             await asyncio.to_thread(server.restart)
             if witness == "earlier report":
                 await observer.lags.read(["billing"])
-        facts, _ = await examine(settings, EXTENSIONS)
+        facts, _ = await examine(settings, EXTENSIONS, ADMIN_EXTENSIONS)
     assert [(loss["topic"], loss["records"]) for loss in facts["losses"]] == [(RETRIES, 1)]

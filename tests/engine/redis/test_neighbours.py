@@ -9,6 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from redbroker import Connection, RedBroker
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import Commit
@@ -61,7 +62,11 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
     async with open_engine(Settings(storage_url=url, memory_check_ms=60_000)) as engine:
         assert int(server.info("used_memory")) > 0.9 * LIMIT
         assert not (engine.pressure.is_memory_short or engine.pressure.filling.is_set())
-        assert not [each for each in (await examine(engine.settings, EXTENSIONS))[1] if "of maxmemory" in each.sentence]
+        assert not [
+            each
+            for each in (await examine(engine.settings, EXTENSIONS, ADMIN_EXTENSIONS))[1]
+            if "of maxmemory" in each.sentence
+        ]
         topic = await engine.topics.create("t", 1, {"retention.ms": "-1"})
         while not isinstance(result := await put(engine, topic), KafkaError):
             await engine.pressure.check()
@@ -109,7 +114,7 @@ async def test_a_shared_database_is_a_risk_that_stops_nothing(server: Server, ca
     async def risks() -> list[str]:
         return [
             str(each)
-            for each in (await examine(Settings(storage_url=server.url), EXTENSIONS))[1]
+            for each in (await examine(Settings(storage_url=server.url), EXTENSIONS, ADMIN_EXTENSIONS))[1]
             if "FLUSHDB" in each.loses
         ]
 

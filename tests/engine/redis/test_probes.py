@@ -9,6 +9,7 @@ import pytest
 
 from redbroker import Consumer, KafkaError, Producer, RedBroker
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.engine.storage import StorageError
@@ -112,7 +113,7 @@ async def test_a_removed_command_is_named_or_not_needed(name: str, caplog: pytes
         elif f"Redis does not run {name} " in caplog.text:
             if name not in NEEDED_FOR_A_FIRST_RECORD:
                 await store(server.url)
-            _, found = await examine(Settings(storage_url=server.url), EXTENSIONS)
+            _, found = await examine(Settings(storage_url=server.url), EXTENSIONS, ADMIN_EXTENSIONS)
             assert any(each.level == "risk" and f"run {name} " in each.sentence for each in found)
         else:
             await workload(server.url)
@@ -161,7 +162,7 @@ async def test_a_proxy_may_reject_scripts_without_keys_or_with_flags(valkey: Ser
 
     async with proxy_to(valkey, rewrite) as proxy:
         await workload(proxy.url)
-        _, found = await examine(Settings(storage_url=proxy.url), EXTENSIONS)
+        _, found = await examine(Settings(storage_url=proxy.url), EXTENSIONS, ADMIN_EXTENSIONS)
     assert not keyless
     assert [each.level for each in found if "#!lua (Redis returned an error: ERR no flags)" in each.sentence] == [
         "note"
@@ -217,7 +218,9 @@ async def test_an_unsuitable_service_is_refused_for_what_it_is(
 async def test_doctor_finds_permissions_that_end_at_the_metadata(valkey: Server) -> None:
     valkey.command("ACL", "SETUSER", "narrow", "on", ">secret", "+@all", "~rb:{meta}:*", "&rb:{meta}:*")
     try:
-        _, found = await examine(Settings(storage_url=f"redis://narrow:secret@{valkey.address}"), EXTENSIONS)
+        _, found = await examine(
+            Settings(storage_url=f"redis://narrow:secret@{valkey.address}"), EXTENSIONS, ADMIN_EXTENSIONS
+        )
     finally:
         valkey.command("ACL", "DELUSER", "narrow")
     assert any("the keys of topics" in each.sentence and "--redis-acl" in each.fix for each in found)
@@ -237,7 +240,7 @@ def test_a_topic_is_described_without_memory_usage(valkey: Server) -> None:
 async def test_doctor_changes_no_data(valkey: Server) -> None:
     await store(valkey.url)
     before = valkey.info("rdb_changes_since_last_save")
-    await examine(Settings(storage_url=valkey.url), EXTENSIONS)
+    await examine(Settings(storage_url=valkey.url), EXTENSIONS, ADMIN_EXTENSIONS)
     assert valkey.info("rdb_changes_since_last_save") == before
 
 
@@ -248,14 +251,14 @@ async def test_without_config_the_advice_is_what_a_provider_allows() -> None:
         with started([Server(*options, "--replicaof", f"127.0.0.1 {master.port}")]):
             in_step(master)
             assert not await refusal(master.url, strict=True)
-            _, found = await examine(Settings(storage_url=master.url), EXTENSIONS)
+            _, found = await examine(Settings(storage_url=master.url), EXTENSIONS, ADMIN_EXTENSIONS)
     assert not [each for each in found if "CONFIG SET" in str(each) or each.level == "risk"]
     assert any("provider's console" in each.fix for each in found if each.sentence == "maxmemory is not set")
 
 
 async def test_a_proxy_that_only_reads_settings_gets_no_advice_to_set_them(valkey: Server) -> None:
     async with proxy_to(valkey, lambda words: error("ERR no") if words[:2] == [b"CONFIG", b"SET"] else None) as proxy:
-        _, found = await examine(Settings(storage_url=proxy.url), EXTENSIONS)
+        _, found = await examine(Settings(storage_url=proxy.url), EXTENSIONS, ADMIN_EXTENSIONS)
     assert found
     assert not [each for each in found if "CONFIG SET" in str(each)]
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Log
@@ -235,14 +236,16 @@ async def test_what_is_refused(service: Service, change: dict[str, Any], setting
         async with engine_on(service, **settings):
             pass
     assert service.master.command("DBSIZE") == 0
-    _, found = await examine(Settings(storage_url=service.url, **settings), EXTENSIONS)  # what `redbroker doctor` shows
+    _, found = await examine(
+        Settings(storage_url=service.url, **settings), EXTENSIONS, ADMIN_EXTENSIONS
+    )  # what `redbroker doctor` shows
     assert any(re.search(reason, f"{each.sentence}; fix: {each.fix}") for each in found)
 
 
 @pytest.mark.long
 async def test_doctor_believes_wait_and_not_the_replica_in_info(service: Service) -> None:
     async def risks(replicas: int) -> set[str]:
-        _, found = await examine(Settings(storage_url=service.url, replicas=replicas), EXTENSIONS)
+        _, found = await examine(Settings(storage_url=service.url, replicas=replicas), EXTENSIONS, ADMIN_EXTENSIONS)
         assert not [each for each in found if "CONFIG SET" in each.fix or "ACL SETUSER" in each.fix]
         return {each.sentence for each in found if each.level == "risk"} - {"appendonly is no"}
 

@@ -14,6 +14,7 @@ from typing import Any
 from redbroker import KafkaError, RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.settings.config import Settings
 from tests.simulation.limits.history import Fault, History
@@ -142,7 +143,7 @@ class BaseRun(ABC):
     async def _read_list(self) -> None:
         """Add the list of problems to the history. Like a command, this remembers nothing of an earlier look."""
         async with open_engine(Settings(storage_url=URL, replicas=0)) as engine:
-            cluster = OverRedis(engine)
+            cluster = OverRedis(engine, ADMIN_EXTENSIONS)
             await cluster.reload_topics()
             service_map = await cluster.load_report(catalog.ALL_SERVICES)
             self.history.listings.append(build_listing(time.monotonic(), service_map["problems"]))

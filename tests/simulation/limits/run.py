@@ -8,6 +8,7 @@ from typing import Any
 
 from redbroker import Connection, Job, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.features.jobs.admin import queue_catalog
 from tests.simulation.limits.base_run import LOOK_INTERVAL_S, BaseRun
@@ -38,7 +39,7 @@ class Run(BaseRun):
             async with asyncio.TaskGroup() as tasks:
                 work = [tasks.create_task(self._send(job, functions[job.function])) for job in self._program.jobs]
                 work.append(tasks.create_task(self._cause_faults()))
-                await self._watch(OverRedis(connection.engine), work)
+                await self._watch(OverRedis(connection.engine, ADMIN_EXTENSIONS), work)
             self.history.ended_s = time.monotonic()
             for number in self._sent_jobs:
                 await self._note_status(number)

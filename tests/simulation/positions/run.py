@@ -7,6 +7,7 @@ from typing import Any
 
 from redbroker import Admin, Connection, Consumer, RedBroker, TopicPartition
 from redbroker.admin.client import make_cluster
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from tests.simulation.failing.service import DEAD_LETTERS, RESULTS
 from tests.simulation.limits.base_run import BaseRun, wait_until
 from tests.simulation.limits.history import Fault
@@ -53,7 +54,7 @@ class PositionRun(BaseRun):
         self._sender = Warehouse(URL, "main", self._program, self.history, self._partitions)
         async with self._sender.app.sending(), Connection(URL) as connection, Admin(connection) as admin:
             self._admin = admin
-            self._cluster = make_cluster(connection)
+            self._cluster = make_cluster(connection, ADMIN_EXTENSIONS)
             for step in self._program.faults:
                 await self._take(step)
                 self._is_settled = step.kind == "settle"

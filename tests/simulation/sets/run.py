@@ -13,6 +13,7 @@ from typing import Any
 from redbroker import Connection, RedBroker
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.base.resent_header import is_resent
 from redbroker.cli.dlq_shared import open_sender
@@ -54,7 +55,7 @@ class SetRun(BaseRun):
         self._scanner = self._build_scanner(WORKER_URL if program.through_worker[0] else URL, "main")
         self._app = self._scanner.app
         async with self._app.sending(), Connection(URL) as self._connection:
-            self._cluster = OverRedis(self._connection.engine)
+            self._cluster = OverRedis(self._connection.engine, ADMIN_EXTENSIONS)
             await asyncio.gather(
                 *map(self._use_set, program.sets),
                 *map(self._use_job, program.jobs),

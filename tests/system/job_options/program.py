@@ -17,6 +17,7 @@ from redbroker import Consumer, Job, TopicPartition
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import UsageError
 from redbroker.features.jobs.admin import queues
 from tests.support.outbox_service import column
@@ -51,7 +52,7 @@ class Program:
 
     async def run(self) -> History:
         async with self._web.app.sending():
-            self._cluster = OverRedis(self._web.app.connection.engine)
+            self._cluster = OverRedis(self._web.app.connection.engine, ADMIN_EXTENSIONS)
             try:
                 for _ in range(2):
                     await self._start_service(has_limits=self._event != "add_limits")
@@ -215,7 +216,7 @@ class Program:
     async def _redrive(self) -> None:
         topic = await self._cluster.find_topic(self._dlq)
         with self._note_action("redrive"):
-            await resend(RedisSender(self._web.app.connection, topic), Selection())
+            await resend(RedisSender(self._web.app.connection, ADMIN_EXTENSIONS, topic), Selection())
 
     # --- the end ------------------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ import sqlalchemy
 from redbroker import Context, Producer, RedBroker, outbox_tables
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports.catalog import TOPIC_DELAYED_EVENTS
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.any_release import open_engine
@@ -99,7 +100,7 @@ async def begin(storage: str, folder: Path) -> None:
 
 async def load_waiting(engine: Engine, topic: str) -> dict[str, Any]:
     """Return how many events wait in a topic, and when the next one is due."""
-    [row] = await OverRedis(engine).load_report(TOPIC_DELAYED_EVENTS, topic)
+    [row] = await OverRedis(engine, ADMIN_EXTENSIONS).load_report(TOPIC_DELAYED_EVENTS, topic)
     return {name: value for name, value in row.items() if name in ("count", "overdue", "next_due_ms", "undecided")}
 
 

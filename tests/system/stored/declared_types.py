@@ -11,6 +11,7 @@ from redbroker import RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports.catalog import DECLARATIONS
 from redbroker.app.checking.check import check_app
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.system.stored.apps import until
@@ -86,7 +87,7 @@ async def begin(storage: str, engine: Engine) -> None:
     """Run a sender, and a reader that also sends, until their types are stored."""
 
     async def is_stored() -> bool:
-        report = await OverRedis(engine).load_report(DECLARATIONS, topics=",".join(STORED_TYPES))
+        report = await OverRedis(engine, ADMIN_EXTENSIONS).load_report(DECLARATIONS, topics=",".join(STORED_TYPES))
         uses = {(row["service"], row["role"], row["topic"]) for row in report["declarations"] if row["shape"]}
         commits = [await engine.offsets.load_entries(f"books-{topic}") for topic in STORED_TYPES]
         return len(uses) == len(RESULTS) and all(commits)

@@ -8,6 +8,7 @@ import sqlalchemy
 
 from redbroker import Admin, Context, RedBroker, outbox_tables
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine import Engine
 from redbroker.engine.health.expiry import Expiry
 from redbroker.features.jobs.admin import queues
@@ -63,7 +64,7 @@ class Service:
 async def begin(storage: str, engine: Engine, folder: Path) -> None:
     """Leave results without an expiry, cancelled jobs, events that are not sent, and events that come again."""
     service = Service(storage, folder)
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     ids = {}
     outbox_tables(tables := sqlalchemy.MetaData())
     tables.create_all(service.database)
@@ -103,7 +104,7 @@ async def begin(storage: str, engine: Engine, folder: Path) -> None:
 async def finish(storage: str, engine: Engine, folder: Path) -> dict[str, Any]:
     """Delete the result whose time has come, resume the queue, and send the outbox."""
     service = Service(storage, folder)
-    cluster = OverRedis(engine)
+    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
     ids = json.loads((folder / "jobs.json").read_text())
     ending = ids.pop("ending")
     jobs = {name: service.app.job(each) for name, each in ids.items()}

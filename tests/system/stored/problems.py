@@ -12,6 +12,7 @@ from redbroker import Admin, Producer, RedBroker, tumbling
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.service_facts import load_service_facts
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.any_release import open_engine
@@ -140,12 +141,12 @@ async def count_ticks(storage: str) -> None:
 
 async def load_problems(engine: Engine) -> dict[str, list[Any]]:
     """Return the problems of `RESULTS`. Counts end after a week, so they are also read with an earlier clock."""
-    facts = await load_service_facts(engine)
+    facts = await load_service_facts(engine, ADMIN_EXTENSIONS)
     deleted_unread = await engine.reading.deleted_unread.load(YEAR_2020_MS)
     problems = {}
     for now_ms in facts.now_ms, YEAR_2020_MS:
         facts = facts._replace(now_ms=now_ms, deleted_unread=deleted_unread)
-        for problem in (await load_service_map(engine, ReportRequest(), facts))["problems"]:
+        for problem in (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest(), facts))["problems"]:
             state = "dismissed" if problem["severity"] == "dismissed" else "shown"
             problems.setdefault(problem["id"], [state, problem["count"]])
     return {name: problems[name] for name in RESULTS if name in problems}

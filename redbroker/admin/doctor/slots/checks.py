@@ -13,6 +13,7 @@ from redbroker.engine.redis.resharding.nodes import load_cluster_view
 from redbroker.engine.redis.resharding.stopped_moves import find_stopped_moves
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.health.findings import Finding
     from redbroker.engine.log.survey import LogSurvey
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 MEASURE_S = 20.0
 
 
-async def check_slots(engine: Engine, survey: LogSurvey) -> list[Finding]:
+async def check_slots(engine: Engine, extensions: ReportExtensions, survey: LogSurvey) -> list[Finding]:
     """Find moves that have stopped, keys that are too large to move, uneven masters, and paused failovers."""
     view = await load_cluster_view(engine.storage)
     if view is None:
@@ -30,7 +31,7 @@ async def check_slots(engine: Engine, survey: LogSurvey) -> list[Finding]:
     size_findings = []
     with contextlib.suppress(TimeoutError):  # a master that hangs has a finding of its own
         async with asyncio.timeout(MEASURE_S):
-            contents = await load_contents(engine, survey)
+            contents = await load_contents(engine, extensions, survey)
             size_findings = await check_large_keys(engine, view, contents)
     moves = await find_stopped_moves(engine.storage, view)
     move_findings = [describe_stopped_move(view, move, contents) for move in moves]

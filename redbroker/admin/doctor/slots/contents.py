@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin import wiring
 from redbroker.admin.applications import load_descriptions
 from redbroker.admin.sizing import MEMORY_PER_BYTE
 from redbroker.base.errors import KafkaError
@@ -18,6 +17,7 @@ from redbroker.engine.metadata.configs import list_priority_topics
 from redbroker.engine.slots import key_slot
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
     from redbroker.engine.health.status import PartitionStatus
     from redbroker.engine.log.survey import LogSurvey
@@ -45,7 +45,7 @@ class Content(NamedTuple):
 METADATA = Content("the metadata of the cluster", key_slot(MetaKeys(prefix="").topics))
 
 
-async def load_contents(engine: Engine, survey: LogSurvey) -> list[Content]:
+async def load_contents(engine: Engine, extensions: ReportExtensions, survey: LogSurvey) -> list[Content]:
     """Return the contents of all slots, as far as they can be read."""
     contents = [METADATA]
     queue_topics: set[str] = set()
@@ -57,7 +57,7 @@ async def load_contents(engine: Engine, survey: LogSurvey) -> list[Content]:
             queue_topics.update(list_priority_topics(queue.name))
     contents += await _load_partitions(engine, survey, queue_topics)
     with contextlib.suppress(KafkaError):
-        contents += await _load_tasks(engine)
+        contents += await _load_tasks(engine, extensions)
     return contents
 
 
@@ -84,12 +84,13 @@ async def _load_partitions(engine: Engine, survey: LogSurvey, queue_topics: set[
     return contents
 
 
-async def _load_tasks(engine: Engine) -> list[Content]:
+async def _load_tasks(engine: Engine, extensions: ReportExtensions) -> list[Content]:
     """Return the tasks of streams, with the sizes of their tables. Their windows are not measured."""
     contents = []
     descriptions = await load_descriptions(engine)
     for name, description in descriptions.items():
-        for task in wiring.stream_overviews.iter_tasks(name, description, engine.settings.key_prefix):
+        application = extensions.parse_application(engine, name, description)
+        for task in application.iter_tasks():
             sizes = await _measure(engine, task.store_keys)
             title = f"task {task.name} of stream {name}"
             contents.append(Content(title, key_slot(task.key), sum(sizes), max(sizes, default=0)))

@@ -5,7 +5,6 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin import wiring
 from redbroker.admin.applications import load_descriptions
 from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.base.errors import KafkaError
@@ -13,6 +12,7 @@ from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys
 from redbroker.engine.slots import key_slot
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
 
 METADATA_SLOT = key_slot(MetaKeys(prefix="").topics)
@@ -32,7 +32,7 @@ class OpenSlot(NamedTuple):
         return self.slot == METADATA_SLOT
 
 
-async def load_open_slots(engine: Engine, wait_s: float) -> list[OpenSlot]:
+async def load_open_slots(engine: Engine, extensions: ReportExtensions, wait_s: float) -> list[OpenSlot]:
     """Return the slots that stay open for `wait_s`, while no key moves. Each request may take as long."""
     sources = await engine.storage.find_stalled_slots(wait_s)
     names_by_slot: dict[int, list[str]] = {}
@@ -40,7 +40,7 @@ async def load_open_slots(engine: Engine, wait_s: float) -> list[OpenSlot]:
     if sources and METADATA_SLOT not in sources:
         with contextlib.suppress(KafkaError, TimeoutError):
             async with asyncio.timeout(wait_s):
-                async for name, key in _list_contents(engine):
+                async for name, key in _list_contents(engine, extensions):
                     names_by_slot.setdefault(key_slot(key), []).append(name)
                 is_complete = True
     return [
@@ -49,7 +49,7 @@ async def load_open_slots(engine: Engine, wait_s: float) -> list[OpenSlot]:
     ]
 
 
-async def _list_contents(engine: Engine) -> AsyncIterator[tuple[str, bytes]]:
+async def _list_contents(engine: Engine, extensions: ReportExtensions) -> AsyncIterator[tuple[str, bytes]]:
     """Yield the name and a key of each partition, group and stream task."""
     prefix = engine.settings.key_prefix
     for topic in list(engine.topics.all().values()):
@@ -58,7 +58,8 @@ async def _list_contents(engine: Engine) -> AsyncIterator[tuple[str, bytes]]:
     for group in await engine.groups.list():
         yield f"group {group.name}", GroupKeys(prefix, group.name).state
     for name, description in (await load_descriptions(engine)).items():
-        for task in wiring.stream_overviews.iter_tasks(name, description, prefix):
+        application = extensions.parse_application(engine, name, description)
+        for task in application.iter_tasks():
             yield f"stream {name}", task.key
 
 

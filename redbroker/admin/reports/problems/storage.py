@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.admin import wiring
 from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.admin.reports.problems.open_slots import describe_open_slot
 from redbroker.admin.wording import format_duration, join_names
@@ -64,8 +63,8 @@ def _find_faults(state: StorageState) -> Iterator[Problem]:
         elif master.address not in slot_sources:  # INFO can wait behind the requests for an open slot
             yield _describe_silence(master, state)
     yield from map(describe_open_slot, state.open_slots)
-    if voters is not None:
-        yield from wiring.voter_problems.find_problems(voters)
+    if voters is not None and voters.problem is not None:
+        yield voters.problem.copy()  # each reader changes its own list
     yield from _find_ended_workers(state)
     yield from _find_certificate_problems(state)
 

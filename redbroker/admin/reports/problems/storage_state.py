@@ -7,17 +7,16 @@ import time
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin import wiring
 from redbroker.admin.reports.problems.open_slots import OpenSlot, load_open_slots
 from redbroker.base.errors import KafkaError
 from redbroker.engine.keys import MetaKeys, PartitionKeys
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.extensions import ReportExtensions
+    from redbroker.admin.reports.voters import VoterStatus
     from redbroker.engine import Engine
     from redbroker.engine.health.losses import Loss
     from redbroker.engine.health.status import MasterStatus
-    from redbroker.engine.storage import Storage
-    from redbroker.settings.config import Settings
 
 
 WAIT_S = 1.0
@@ -76,8 +75,7 @@ class Master(NamedTuple):
 class StorageState(NamedTuple):
     """What is known at `now_ms`, for all readers.
 
-    shards           what the voters show; None if there are none, or if none replies
-    voters           their health; None if there are none
+    voters           None if the cluster has none
     missing_workers  the time of the last heartbeat of each killed worker, by address; None if that is unknown
     certificates     when the TLS certificate of each worker ends, in Unix time
     losses           those of all topics, the newest first; None if they could not be read
@@ -88,8 +86,7 @@ class StorageState(NamedTuple):
     now_ms: int = 0
     masters: Sequence[Master] = ()
     open_slots: Sequence[OpenSlot] = ()
-    shards: wiring.voter_problems.Overview | None = None
-    voters: wiring.voter_problems.Health | None = None
+    voters: VoterStatus | None = None
     live_workers: int = 0
     missing_workers: Mapping[str, int] | None = {}
     certificates: Mapping[str, float] = {}
@@ -120,21 +117,22 @@ class StorageState(NamedTuple):
         return self.lacks_metadata or bool(self.rejections)
 
 
-async def load_storage_state(engine: Engine, *, through_worker: bool = False) -> StorageState:
+async def load_storage_state(
+    engine: Engine, extensions: ReportExtensions, *, through_worker: bool = False
+) -> StorageState:
     """Load the state for all readers. It raises no KafkaError, and does not wait for a server that hangs.
 
     Pass `through_worker` if a worker has just forwarded the request, which proves that one runs.
     """
-    if engine.storage.quorum is not None:
-        wiring.preload_voters()  # before the masters are asked, which would seem to hang during a slow import
-    masters, open_slots, (shards, voters) = await asyncio.gather(
-        _load_masters(engine), load_open_slots(engine, WAIT_S), load_voters(engine.storage, engine.settings)
+    masters, open_slots, voters = await asyncio.gather(
+        _load_masters(engine),
+        load_open_slots(engine, extensions, WAIT_S),
+        extensions.load_voters(engine.storage, engine.settings),
     )
     state = StorageState(
         now_ms=int(time.time() * 1000),
         masters=masters,
         open_slots=open_slots,
-        shards=shards,
         voters=voters,
         missing_workers=None,
         losses=None,
@@ -158,22 +156,13 @@ async def load_storage_state(engine: Engine, *, through_worker: bool = False) ->
     )
 
 
-async def update_storage_state(engine: Engine, state: StorageState) -> StorageState:
+async def update_storage_state(engine: Engine, extensions: ReportExtensions, state: StorageState) -> StorageState:
     """Return the state with what reading the lags has shown: losses that commits prove, or that Redis does reply."""
     await engine.log.loss_watch.finish(WAIT_S)
     if state.lacks_metadata:
-        return await load_storage_state(engine)
+        return await load_storage_state(engine, extensions)
     losses = await try_within(READ_S, engine.log.losses.read())
     return state if losses is None else state._replace(losses=losses)
-
-
-async def load_voters(
-    storage: Storage, settings: Settings
-) -> tuple[wiring.voter_problems.Overview | None, wiring.voter_problems.Health | None]:
-    """Return what the voters show, or None if none replies, and their health. Without voters, both are None."""
-    if storage.quorum is None:
-        return None, None
-    return await wiring.voter_problems.load_health(settings, storage.quorum)
 
 
 async def try_within[T](timeout_s: float, loading: Awaitable[T]) -> T | None:

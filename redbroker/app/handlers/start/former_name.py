@@ -23,6 +23,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.renaming.retry_mover import MoveLaterError, RetryMover, ensure_target
 from redbroker.admin.renaming.retry_plan import plan_moves, require_access
 from redbroker.admin.renaming.succession import NOT_RESERVED, Succession, release_group, take_over_group
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.units import format_count
@@ -59,7 +60,7 @@ class FormerName:
 
     def __init__(self, connection: Connection, *, old: str, new: str, topic: str, service: str) -> None:
         self._connection = connection
-        self._cluster = make_cluster(connection)
+        self._cluster = make_cluster(connection, ADMIN_EXTENSIONS)
         self._succession = Succession(
             old, new, topic, process_id=uuid4().hex, host=socket.gethostname(), service=service
         )
@@ -259,7 +260,7 @@ class FormerName:
 
     def _make_closer(self, topic: Topic) -> LetterCloser:
         if isinstance(self._cluster, OverRedis):
-            return RedisLetterCloser(self._cluster.engine, topic)
+            return RedisLetterCloser(self._cluster, topic)
         return PortLetterCloser(self._cluster, topic)
 
     async def _commit(self, positions: Mapping[TopicPartition, GroupPosition]) -> None:

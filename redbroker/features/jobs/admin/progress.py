@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.admin.reports.progress import AT_ONCE, NamedRecord, ShareRecordRow
+from redbroker.admin.reports.progress import AT_ONCE
+from redbroker.admin.reports.share_records import NamedRecord, ShareRecordRow
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.rules.records import GENERATED_ID

@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.index import Builder, bind
+from redbroker.admin.reports.extensions import Builder
+from redbroker.admin.reports.index import bind
 from redbroker.features.jobs.admin import delayed_reports, queue_catalog, queue_reports, set_reports
 
 REPORTS: Mapping[str, Builder[object]] = dict(

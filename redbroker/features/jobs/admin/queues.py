@@ -14,7 +14,8 @@ from redbroker.features.jobs.admin import queue_catalog
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.admin.cluster import Cluster, QueueChange
+    from redbroker.admin.cluster import Cluster
+    from redbroker.admin.extensions import QueueChange
     from redbroker.features.jobs.admin.queue_reports import JobPage, QueueSnapshot
     from redbroker.features.jobs.admin.set_reports import SetPage
 

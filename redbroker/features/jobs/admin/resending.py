@@ -1,4 +1,7 @@
-"""Sends dead letters that are jobs again, so that they keep their unique string and their stored result."""
+"""Sends dead letters that are jobs again, so that they keep their unique string and their stored result.
+
+This module implements `JobResender` of `admin/extensions.py`.
+"""
 
 import contextlib
 import time
@@ -9,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
-from redbroker.admin.dead_letters.partitions import choose_resend_partition
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.remote.brokers import raise_if_error
 from redbroker.engine.metadata.configs import list_priority_topics, queue_of
@@ -26,7 +28,6 @@ from redbroker.features.jobs.rules.records import (
     read_unique_key,
     wants_result,
 )
-from redbroker.features.jobs.rules.set_ids import is_final_job as is_final_job
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.repeated import call_with_retries
@@ -34,9 +35,8 @@ from redbroker.wire.records import Record, build_batch
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
-    from redbroker.admin.dead_letters.letters import DeadLetter
-    from redbroker.admin.remote.through_port import ThroughPort
-    from redbroker.client.producer.producer import Producer
+    from redbroker.admin.extensions import Append, WorkerConnection
+    from redbroker.client.failure_headers import History
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
@@ -55,34 +55,37 @@ def has_stored_state(record: Record) -> bool:
     return is_unique(record) or wants_result(record)
 
 
-async def send_over_redis(
-    engine: Engine, producer: Producer, dead_letter: DeadLetter, record: Record, topic: Topic
-) -> str:
-    """Send the record of a dead job that `has_stored_state`. Return why it was not sent, or an empty string."""
-    history = dead_letter.history
-    queue = topic.name if engine.topics.configs.is_queue(topic.name) else _find_queue(dead_letter)
+def is_final_job(record: Record) -> bool:
+    """Return whether a record has the header of a final job, which names no token."""
+    header = dict(record.headers).get(SET_HEADER)
+    return header is not None and b" " not in bytes(header)
+
+
+async def resend_over_redis(engine: Engine, topic: Topic, job: Record, history: History, append: Append) -> str:
+    """Send a dead job with `unique=` or `result=` again. Return why it was not sent, or an empty string.
+
+    `append` is called only without `unique=`. A unique job is stored beside the log until it is due.
+    """
+    queue = topic.name if engine.topics.configs.is_queue(topic.name) else _find_queue(history)
 
     # A client may still wait for the result of a failed job under its old id, so such a job keeps that id.
-    old_id = (dict(record.headers).get(ID_HEADER) or b"").decode(errors="replace")
+    old_id = (dict(job.headers).get(ID_HEADER) or b"").decode(errors="replace")
     failed_result = None
     needs_status = False
-    if wants_result(record) and GENERATED_ID.fullmatch(old_id):
+    if wants_result(job) and GENERATED_ID.fullmatch(old_id):
         result = await engine.part(JobParts).results.read(old_id)
         if result and result.queue == history.group == queue and result.has_failed:
             failed_result = result
         # A set outlives the status of its jobs, and learns only from a status that one of them waits again.
-        needs_status = result is None and SET_HEADER in dict(record.headers)
+        needs_status = result is None and SET_HEADER in dict(job.headers)
     job_id = old_id if failed_result else new_id()
 
-    if unique := read_unique_key(record):
-        if not await _add_unique_job(engine, topic, queue, record, job_id, reuses_id=bool(failed_result)):
+    if unique := read_unique_key(job):
+        if not await _add_unique_job(engine, topic, queue, job, job_id, reuses_id=bool(failed_result)):
             return UNIQUE_IS_TAKEN
         location = RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=unique)
     else:
-        partition = choose_resend_partition(dead_letter, topic)
-        sent = await producer.send(
-            topic.name, record.value, key=record.key, headers=record.headers, partition=partition
-        )
+        sent = await append()
         location = RecordLocation(topic, sent.partition, job_id, sent.offset)
 
     if failed_result:  # set the stored result back to waiting, with the job's new location
@@ -91,7 +94,7 @@ async def send_over_redis(
         reopen_result = partial(results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
         await call_with_retries(reopen_result, DELIVERY_TIMEOUT_S)
     elif needs_status:
-        await _register(engine, queue, record, location._replace(id=old_id))
+        await _register(engine, queue, job, location._replace(id=old_id))
     return ""
 
 
@@ -133,12 +136,11 @@ async def _add_unique_job(
     return id_with_this_unique == job_id
 
 
-async def send_unique_through_port(cluster: ThroughPort, dead_letter: DeadLetter, job: Record) -> str:
+async def resend_through_port(worker: WorkerConnection, topic: Topic, job: Record, history: History) -> str:
     """Ask a worker to add a job with a unique string to its queue. Return why it did not, or an empty string."""
     if wants_result(job):
         return "a job with unique= and result= can only be sent over Redis"
     job_id = new_id()
-    topic = cluster.get_topics()[dead_letter.history.topic]
     arguments = {
         "number": UNIQUE_PARTITION,  # the partition
         "id": job_id,
@@ -148,7 +150,7 @@ async def send_unique_through_port(cluster: ThroughPort, dead_letter: DeadLetter
         "findable": False,
     }
     call = {
-        "queue": _find_queue(dead_letter),
+        "queue": _find_queue(history),
         "call": "add",
         "topic_id": topic.id,
         "data": _build_job_batch(job, job_id),
@@ -156,7 +158,7 @@ async def send_unique_through_port(cluster: ThroughPort, dead_letter: DeadLetter
     }
 
     async def add() -> Any:
-        response = raise_if_error(await cluster.connection.ask(CALL_QUEUES, calls=[call]))
+        response = raise_if_error(await worker.ask(CALL_QUEUES, calls=[call]))
         [result] = response.results
         return raise_if_error(result)
 
@@ -171,13 +173,12 @@ async def send_unique_through_port(cluster: ThroughPort, dead_letter: DeadLetter
     return "" if id_with_this_unique == job_id else UNIQUE_IS_TAKEN
 
 
-def _find_queue(dead_letter: DeadLetter) -> str:
+def _find_queue(history: History) -> str:
     """Return the queue of the topic that a dead letter is sent to.
 
     The group in its headers counts only if the topic is named after it. Otherwise the writer of a dead letter could
     reach the jobs of any queue.
     """
-    history = dead_letter.history
     return history.group if history.topic in list_priority_topics(history.group) else queue_of(history.topic)
 
 

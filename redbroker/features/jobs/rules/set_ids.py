@@ -7,7 +7,6 @@ from typing import NamedTuple
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 from redbroker.features.jobs.rules.records import GENERATED_ID, SET_HEADER, read_job_id
-from redbroker.wire.records import Record
 
 SET_ID = re.compile(rf"([\w.-]{{1,249}})(?::(high|low))?:({GENERATED_ID.pattern})", re.ASCII)
 FINAL = ""
@@ -49,12 +48,6 @@ class SetId(NamedTuple):
 def has_set(record: ConsumerRecord) -> bool:
     """Return whether a job has the header of a set. Each job with options asks this, so it parses nothing."""
     return SET_HEADER in dict(record.headers)
-
-
-def is_final_job(record: Record) -> bool:
-    """Return whether a record has the header of a final job, which names no token."""
-    header = dict(record.headers).get(SET_HEADER)
-    return header is not None and b" " not in bytes(header)
 
 
 def read_set_header(record: ConsumerRecord) -> tuple[SetId, str] | None:

@@ -14,17 +14,15 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.log.log import Read
-from redbroker.features.streams.admin.applications import load_application
 from redbroker.features.streams.storage.keys import TaskKeys
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import ReportRequest
-    from redbroker.admin.reports.progress import ProgressRow
+    from redbroker.admin.applications import Backlog
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.features.streams.state.description import Application, Operation, SubtopologyDescription
@@ -53,34 +51,12 @@ KEEP_TIMESTAMPS = {
 """Without a store, these operations give their results the timestamp of the record."""
 
 
-class Backlog(TypedDict):
-    """What waits in the internal topics behind one topic of a stream application."""
-
-    topics: list[str]
-    """The internal topics in which records wait, or to which records are on their way."""
-    times_ms: list[int]
-    """Those of the requested timestamps that a waiting record has."""
-    is_exact: bool
-    """Whether a record with any other timestamp has left nothing that waits."""
-
-
 class Stage(NamedTuple):
     """One step on the way of a record: the subtopologies that send, and the internal topics that they send to."""
 
     senders: list[SubtopologyDescription]
     topics: list[str]
     keeps_timestamps: bool
-
-
-async def add_to_progress(engine: Engine, row: ProgressRow, times_ms: Collection[int], request: ReportRequest) -> None:
-    """Add `internal_topics` to the row of an application, and `backlog` if records wait in them."""
-    application = await load_application(engine, row["group"])
-    internal_topics = {name for part in application.parts for name in part.internal}
-    row["internal_topics"] = sorted(filter(request.sees_topic, internal_topics))
-    backlog = await load_backlog(engine, application, row["topic"], times_ms, is_running=row["members"] > 0)
-    if backlog is not None:
-        backlog["topics"] = list(filter(request.sees_topic, backlog["topics"]))
-        row["backlog"] = backlog
 
 
 async def load_backlog(

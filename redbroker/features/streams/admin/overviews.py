@@ -1,20 +1,16 @@
-"""The part of stream applications in views of the whole cluster: readers of a topic, tasks, and memory."""
+"""The part of a stream application in views of the whole cluster: its topics, tasks, memory and backlog."""
 
-import contextlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, NamedTuple, TypedDict
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING
 
-from redbroker.admin.reports.memory import Part
-from redbroker.base.errors import KafkaError
+from redbroker.admin.applications import Backlog, StoredTask, StoreRow
+from redbroker.features.streams.admin.backlog import load_backlog
 from redbroker.features.streams.state.description import read_application
 from redbroker.features.streams.storage.keys import TaskKeys
 from redbroker.features.streams.storage.stored_state import StoreSize, measure, measure_store, sum_sizes
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import ReportRequest
-    from redbroker.admin.reports.topics import TopicReader
-    from redbroker.admin.reports.work import WorkKind
     from redbroker.engine import Engine
     from redbroker.features.streams.state.description import Application
 
@@ -22,97 +18,36 @@ OUTBOX = "(outbox)"
 """The name of the row that `measure_stores` adds for the positions and the undelivered outputs of all tasks."""
 
 
-class StoredTask(NamedTuple):
-    """A task of an application, and the keys of its state in Redis."""
+class ApplicationOverview:
+    """Implements `StreamApplication` of `admin/applications.py`, which explains each member."""
 
-    name: str
-    key: bytes
-    store_keys: list[bytes]
-
-
-def list_readers(descriptions: Mapping[str, bytes], request: ReportRequest) -> list[TopicReader]:
-    """Return a row for each application that reads the requested topic."""
-    rows: list[TopicReader] = []
-    for application in _select_reading(descriptions, request.name):
-        has_state = any(request.name in subtopology.topics and subtopology.stores for subtopology in application.parts)
-        visible_id = application.id if request.sees_group(application.id) else None
-        is_in_topology = any(operation.topic == request.name for operation in application.operations())
-        rows.append({"id": visible_id, "has_state": has_state, "is_in_topology": is_in_topology})
-    return rows
-
-
-def list_owners(descriptions: Mapping[str, bytes], topic: str) -> list[tuple[WorkKind, str]]:
-    """Return each application that reads a topic, as (whether that is a source or internal, its name)."""
-    owners: list[tuple[WorkKind, str]] = []
-    for application in _select_reading(descriptions, topic):
-        is_internal = any(topic in subtopology.internal for subtopology in application.parts)
-        owners.append(("internal" if is_internal else "source", application.id))
-    return owners
-
-
-def _select_reading(descriptions: Mapping[str, bytes], topic: str) -> list[Application]:
-    """Parse the descriptions of the applications that read a topic."""
-    quoted_topic = f'"{topic}"'.encode()
-    readers = []
-    for name, description_json in descriptions.items():
-        # Parse only descriptions that mention the topic. Otherwise, the unreadable description of an unrelated
-        # application would raise here.
-        if quoted_topic not in description_json:
-            continue
+    def __init__(self, engine: Engine, name: str, description_json: bytes) -> None:
+        """Parse the stored description of an application. Raises KafkaError if only a later version can read it."""
         application = read_application(name, description_json)
-        if any(topic in subtopology.topics for subtopology in application.parts):
-            readers.append(application)
-    return readers
+        parts = application.parts
+        self._engine = engine
+        self._application = application
+        self.name = application.id
+        self.read_topics = {topic for part in parts for topic in part.topics}
+        self.internal_topics = {topic for part in parts for topic in part.internal}
+        self.topics_with_state = {topic for part in parts if part.stores for topic in part.topics}
+        self.topics_in_topology = {operation.topic for operation in application.operations() if operation.topic}
 
+    def iter_tasks(self) -> Iterator[StoredTask]:
+        """Yield a task for each partition of each subtopology, with its keys in Redis."""
+        for part in self._application.parts:
+            for index in range(part.partitions):
+                keys = TaskKeys(self._engine.settings.key_prefix, self.name, part.name, index)
+                store_keys = [keys.store(store) for store in part.stores]
+                yield StoredTask(f"{part.name}:{index}", keys.task, store_keys)
 
-def list_internal_topics(descriptions: Mapping[str, bytes]) -> dict[str, set[str]]:
-    """Return the internal topics of each application."""
-    topics_by_application = {}
-    for name, description_json in descriptions.items():
-        with contextlib.suppress(KafkaError):  # of a later version: its topics are not folded
-            parts = read_application(name, description_json).parts
-            topics_by_application[name] = {topic for part in parts for topic in part.internal}
-    return topics_by_application
+    async def measure_stores(self) -> list[StoreRow]:
+        """Measure each store over all tasks. Raises `KafkaError` if Redis refuses MEMORY USAGE."""
+        return await measure_stores(self._engine, self._application)
 
-
-def iter_tasks(name: str, description_json: bytes, key_prefix: str) -> Iterator[StoredTask]:
-    """Yield the tasks of an application. Raises KafkaError if its description cannot be read."""
-    application = read_application(name, description_json)
-    for part in application.parts:
-        for index in range(part.partitions):
-            keys = TaskKeys(key_prefix, application.id, part.name, index)
-            store_keys = [keys.store(store) for store in part.stores]
-            yield StoredTask(f"{part.name}:{index}", keys.task, store_keys)
-
-
-class StoreRow(TypedDict):
-    """The size of a store of a stream application, over all its tasks."""
-
-    store: str
-    keys: int | None
-    memory_bytes: int
-    estimated: bool
-
-
-async def measure_applications(
-    engine: Engine, descriptions: Mapping[str, bytes], request: ReportRequest, notes: list[str], *, sees_cluster: bool
-) -> list[Part]:
-    """Return a part for each store of each stream application. Append to `notes` if one cannot be measured.
-
-    Hidden applications are only measured if the reader may describe the cluster.
-    """
-    parts = []
-    for name, description_json in descriptions.items():
-        if not (sees_cluster or request.sees_group(name)):
-            continue
-        try:
-            rows = await measure_stores(engine, read_application(name, description_json))
-        except KafkaError as error:
-            reason = error.message if request.sees_group(name) else ""
-            notes.append(f"Some state of streams is not measured. {reason}")
-        else:
-            parts += [Part("state", name, row["memory_bytes"], row["estimated"], row["store"]) for row in rows]
-    return parts
+    async def load_backlog(self, topic: str, times_ms: Collection[int], *, is_running: bool) -> Backlog | None:
+        """Return what may be left of the records that were read from a topic so far, or None if nothing is."""
+        return await load_backlog(self._engine, self._application, topic, times_ms, is_running=is_running)
 
 
 async def measure_stores(engine: Engine, application: Application) -> list[StoreRow]:

@@ -3,10 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.topics import load_all_bounds
 from redbroker.admin.wording import format_duration, format_size
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.units import format_count
 from redbroker.engine.health.findings import Finding
 from redbroker.engine.keys import MetaKeys
@@ -165,9 +163,10 @@ async def check_copies(engine: Engine, topics: Iterable[Topic]) -> list[Finding]
     """Find topics with records that should have been copied to the bucket more than `OVERDUE_S_MAX` ago."""
     findings = []
     for topic in topics:
-        # Called for its side effect: it opens the logs of partitions that were never used.
-        await load_all_bounds(OverRedis(engine), topic)
         partitions = [(topic, partition) for partition in range(topic.partitions)]
+        # Called for its side effect: it opens the logs of partitions that were never used.
+        for bounds in await engine.log.bounds(partitions):
+            value_or_raise(bounds)
         states = await load_tier_status(engine.storage, engine.settings, partitions)
         backlogs = [
             compute_overdue(state, topic, engine.settings) for state in states if not isinstance(state, KafkaError)

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.over_redis import OverRedis
@@ -15,9 +15,6 @@ from redbroker.features.tier.owner import EMPTY, Owner
 from redbroker.features.tier.stats import FAILURES
 from redbroker.features.tier.status import TierStatus, load_tier_status
 from redbroker.features.tier.tier import WorkerTier
-
-if TYPE_CHECKING:
-    from redbroker.engine import Engine
 
 
 class TierNumbers(TypedDict):
@@ -62,11 +59,12 @@ class TierSummary(TypedDict):
     topics: list[TierTopicRow | TierPartitionRow]
 
 
-async def load_tier_summary(engine: Engine, names: Sequence[str], *, partitions: bool) -> TierSummary:
+async def load_tier_summary(cluster: OverRedis, names: Sequence[str], *, partitions: bool) -> TierSummary:
     """Return the state of tiered storage, with a row for each tiered topic among `names`, or among all if it is empty.
 
     With `partitions`, each partition has a row of its own. Only Redis is read, not the bucket.
     """
+    engine = cluster.engine
     url, failures = await load_url_and_failures(engine.storage, MetaKeys(engine.settings.key_prefix))
     now_ms = time.time() * 1000
     addresses = {worker.node_id: str(worker) for worker in engine.workers.live()}
@@ -79,7 +77,6 @@ async def load_tier_summary(engine: Engine, names: Sequence[str], *, partitions:
         }
         for node_id, failure in sorted(failures.items())
     ]
-    cluster = OverRedis(engine)
     topics = [get_topic(cluster, name) for name in names] or engine.topics.all().values()
     tiered_topics = [topic for topic in topics if topic.tiered]
     rows: list[TierTopicRow | TierPartitionRow] = []
@@ -118,13 +115,14 @@ def _compute_age_s(time_ms: float, now_ms: float) -> float:
 
 
 async def check_bucket(
-    engine: Engine, names: Sequence[str], *, read: bool, fix: bool, progress: Callable[[int], None]
+    cluster: OverRedis, names: Sequence[str], *, read: bool, fix: bool, progress: Callable[[int], None]
 ) -> CheckResult:
     """Compare what Redis knows about the bucket with what is there, for these topics, or for all if `names` is empty.
 
     With `read`, all objects are read and checked, too. With `fix`, workers copy missing objects again, and objects that
     are not needed are deleted. Raises `KafkaError` if the cluster has no bucket, or if the bucket is empty.
     """
+    engine = cluster.engine
     bucket = await engine.part(WorkerTier).find_bucket()
     if bucket is None:
         raise KafkaError(ErrorCode.INVALID_CONFIG, "the cluster has no bucket; fix: set tier_url for all workers")
@@ -134,7 +132,7 @@ async def check_bucket(
             ErrorCode.KAFKA_STORAGE_ERROR,
             f"{bucket.url} is empty; fix: run this command where the folder of the workers is mounted",
         )
-    topics = [get_topic(OverRedis(engine), name) for name in names]
+    topics = [get_topic(cluster, name) for name in names]
     checking = Checking(
         engine.storage,
         engine.settings,

@@ -15,6 +15,7 @@ from redbroker.admin.reports.problem_rows import Problem
 from redbroker.admin.reports.problems.crashes import has_crashed
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.admin.reports.services import build_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
@@ -134,7 +135,7 @@ async def engine(valkey: Server) -> AsyncIterator[Engine]:
 
 
 async def load_kinds(engine: Engine) -> list[str]:
-    return [problem["kind"] for problem in list_problems(await load_service_facts(engine))]
+    return [problem["kind"] for problem in list_problems(await load_service_facts(engine, ADMIN_EXTENSIONS))]
 
 
 async def end_sessions(engine: Engine) -> Expire:
@@ -170,16 +171,16 @@ async def test_real_processes_crash_in_each_way(valkey: Server, engine: Engine, 
             assert await load_kinds(engine) == ["crashed"]
         for count, end in ((3, "hook"), (4, "handler")):
             await run_service(engine, url, end)
-            [problem] = list_problems(await load_service_facts(engine))
+            [problem] = list_problems(await load_service_facts(engine, ADMIN_EXTENSIONS))
             assert (problem["kind"], problem["count"]) == ("crash_loop", count)
             assert problem["readers"] == [{"group": "billing", "topic": "orders"}]
             assert problem["effect"].endswith("ended with KeyError. It does not run now.")
 
         await age_reports(engine, seconds=3 * 86_400)
-        facts = await load_service_facts(engine)
+        facts = await load_service_facts(engine, ADMIN_EXTENSIONS)
         assert [problem["kind"] for problem in list_problems(facts._replace(runs=()))] == ["crashed"]
         await run_service(engine, url, "SIGTERM")
-        assert not has_crashed(await load_service_facts(engine), "billing", ["billing"])
+        assert not has_crashed(await load_service_facts(engine, ADMIN_EXTENSIONS), "billing", ["billing"])
 
 
 @pytest.mark.slow
@@ -191,7 +192,7 @@ async def test_leaving_the_block_of_an_app_is_a_crash_only_with_an_error(valkey:
         with contextlib.suppress(type(error)):
             async with app:
                 raise error
-        assert has_crashed(await load_service_facts(engine), "shop", ["shop"]) == is_crash
+        assert has_crashed(await load_service_facts(engine, ADMIN_EXTENSIONS), "shop", ["shop"]) == is_crash
 
 
 @pytest.mark.slow
@@ -225,8 +226,8 @@ async def test_a_static_classic_consumer_that_is_closed_has_only_stopped(valkey:
 @pytest.mark.slow
 async def test_a_dismissed_loop_returns_with_the_next_crash(engine: Engine) -> None:
     await plant_crashes(engine, "billing", ORDERS, count=3)
-    [problem] = list_problems(await load_service_facts(engine))
+    [problem] = list_problems(await load_service_facts(engine, ADMIN_EXTENSIONS))
     await store_dismissal(engine, problem["id"], [problem], always=False)
-    assert list_problems(await load_service_facts(engine))[-1]["severity"] == "dismissed"
+    assert list_problems(await load_service_facts(engine, ADMIN_EXTENSIONS))[-1]["severity"] == "dismissed"
     await plant_crashes(engine, "billing", ORDERS)
-    assert list_problems(await load_service_facts(engine))[-1]["severity"] == "critical"
+    assert list_problems(await load_service_facts(engine, ADMIN_EXTENSIONS))[-1]["severity"] == "critical"

@@ -13,6 +13,7 @@ from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.dismissals import store_dismissal
 from redbroker.admin.reports.problem_rows import Problem, select_pressing
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.skipped_events import Ledger
 from tests.admin.reports.test_dead_letters import bury, dismiss, failure_of
@@ -47,7 +48,7 @@ def days_ago(days: float) -> int:
 
 
 async def find(connection: Connection, **permissions: Any) -> list[Problem]:
-    service_map = await load_service_map(connection.engine, ReportRequest(**permissions))
+    service_map = await load_service_map(connection.engine, ADMIN_EXTENSIONS, ReportRequest(**permissions))
     return select_pressing(service_map["problems"])
 
 
@@ -79,7 +80,7 @@ async def test_dead_letters_blame_only_their_source_and_name_a_group_that_is_gon
     await bury(connection, "parked", "shop", "gone")
     [problem] = await find(connection)
     assert problem["readers"] == [{"group": "gone", "topic": "orders"}, {"group": "shop", "topic": "orders"}]
-    links = (await load_service_map(connection.engine, ReportRequest()))["links"]
+    links = (await load_service_map(connection.engine, ADMIN_EXTENSIONS, ReportRequest()))["links"]
     assert [(link["group"], link["topic"]) for link in links if link["problem"]] == [("shop", "orders")]
     assert "orders" not in str(await find(connection, sees_topic=lambda name: name != "orders"))
     await dismiss(connection, "parked", 0, 1)

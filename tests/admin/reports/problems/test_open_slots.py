@@ -7,6 +7,7 @@ import pytest
 from redbroker.admin.doctor.findings import examine
 from redbroker.admin.reports.problems.open_slots import METADATA_SLOT, describe_open_slot, load_open_slots
 from redbroker.admin.reports.problems.storage_state import load_storage_state
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.engine.redis.resharding import stopped_moves
 from redbroker.settings.config import Settings
@@ -22,19 +23,19 @@ async def test_a_move_that_goes_on_and_an_unused_slot_are_harmless() -> None:
             topic = await create_on(engine, source, batches=1)
             steps = cluster.migrate_key_by_key(slot_of(topic.name), target)
             next(steps)
-            state = await load_storage_state(engine)
+            state = await load_storage_state(engine, ADMIN_EXTENSIONS)
             [problem] = map(describe_open_slot, state.open_slots)
             assert (problem["severity"], problem["name"]) == ("critical", source.address)
             assert f"{topic.name}:0" in problem["effect"]
             assert not state.stops_reports
 
             asyncio.get_running_loop().call_later(1.0, next, steps)
-            assert await load_open_slots(engine, wait_s=1.5) == []
+            assert await load_open_slots(engine, ADMIN_EXTENSIONS, wait_s=1.5) == []
             list(steps)
-            assert await load_open_slots(engine, wait_s=1.0) == []
+            assert await load_open_slots(engine, ADMIN_EXTENSIONS, wait_s=1.0) == []
 
             next(cluster.migrate_key_by_key(1, target))
-            [problem] = map(describe_open_slot, await load_open_slots(engine, wait_s=1.0))
+            [problem] = map(describe_open_slot, await load_open_slots(engine, ADMIN_EXTENSIONS, wait_s=1.0))
             assert problem["severity"] == "info"
 
 
@@ -45,7 +46,7 @@ async def test_doctor_has_the_same_problem_if_no_engine_can_start(monkeypatch: p
         settings = Settings(storage_url=cluster.url, storage_timeout_ms=2_000)
         async with open_engine(settings) as engine:
             next(cluster.migrate_key_by_key(METADATA_SLOT, target))
-            state = await load_storage_state(engine)
+            state = await load_storage_state(engine, ADMIN_EXTENSIONS)
             assert state.stops_reports
-        facts, _ = await examine(settings, EXTENSIONS, finds_problems=True)
+        facts, _ = await examine(settings, EXTENSIONS, ADMIN_EXTENSIONS, finds_problems=True)
         assert facts["problems"] == [describe_open_slot(state.open_slots[0])]

@@ -8,7 +8,7 @@ from redbroker.admin.reports.problems.storage import find_storage_problems
 from redbroker.admin.reports.problems.storage_state import Copies, Master, StorageState
 from redbroker.engine.health.losses import Loss
 from redbroker.features.quorum.health import MISSING, STOPPED, Health
-from redbroker.features.quorum.problems import NO_VOTER
+from redbroker.features.quorum.problems import NO_VOTER, build_status
 
 WELL = Master("secret:1", replies=True)
 TEAM = ReportRequest(sees_topic=lambda topic: topic == "orders", allows=lambda *_: False)
@@ -25,8 +25,8 @@ TEAM = ReportRequest(sees_topic=lambda topic: topic == "orders", allows=lambda *
         (StorageState(masters=[WELL._replace(evicted=3)]), "critical redis_lost_data"),
         (StorageState(masters=[WELL._replace(expected=2, copies=Copies(2, required=2))]), "warning replica_missing"),
         (StorageState(masters=[WELL._replace(expected=2, copies=Copies(2, required=3))]), "critical replica_missing"),
-        (StorageState(voters=Health(MISSING, "the voters elect a leader")), "warning voters"),
-        (StorageState(voters=NO_VOTER), "critical voters"),
+        (StorageState(voters=build_status(Health(MISSING, "the voters elect a leader"))), "warning voters"),
+        (StorageState(voters=build_status(NO_VOTER)), "critical voters"),
         (StorageState(awaits_recovery=True, is_emptied=True), "critical redis_lost_data"),
         (StorageState(missing_workers={"a:1": 1}, live_workers=1), "warning worker_ended"),
         (StorageState(missing_workers={"a:1": 1}), "critical worker_ended"),
@@ -61,9 +61,12 @@ ALONE = WELL._replace(copies=Copies(1, required=2))
 @pytest.mark.parametrize(
     ("state", "expected"),
     [
-        (StorageState(masters=[WELL], voters=NO_VOTER), "voters:failovers"),
-        (StorageState(masters=[ALONE], voters=NO_VOTER), "replica_missing:secret:1 voters:failovers"),
-        (StorageState(masters=[ALONE], voters=Health(STOPPED, "writes wait", stops_writes=True)), "voters"),
+        (StorageState(masters=[WELL], voters=build_status(NO_VOTER)), "voters:failovers"),
+        (StorageState(masters=[ALONE], voters=build_status(NO_VOTER)), "replica_missing:secret:1 voters:failovers"),
+        (
+            StorageState(masters=[ALONE], voters=build_status(Health(STOPPED, "writes wait", stops_writes=True))),
+            "voters",
+        ),
         (StorageState(open_slots=[OpenSlot(594, "a:1")]), "open_slot:a:1:594"),
         (StorageState(open_slots=[OpenSlot(METADATA_SLOT, "a:1")]), f"open_slot:a:1:{METADATA_SLOT}:metadata"),
     ],
@@ -81,7 +84,7 @@ SILENT_WITH_REPLICA = WELL._replace(replies=False, expected=1)
         (StorageState(masters=[WELL._replace(replies=False)]), []),
         (StorageState(masters=[SILENT_WITH_REPLICA]), ["replica", "REPLICAOF"]),
         (StorageState(masters=[SILENT_WITH_REPLICA], is_redis_cluster=True), ["replica", "CLUSTER"]),
-        (StorageState(masters=[SILENT_WITH_REPLICA], voters=NO_VOTER), []),
+        (StorageState(masters=[SILENT_WITH_REPLICA], voters=build_status(NO_VOTER)), []),
     ],
 )
 def test_the_remedy_for_a_silent_master_fits_the_installation(state: StorageState, expected: list[str]) -> None:

@@ -12,6 +12,7 @@ from redbroker.admin.reports.problem_rows import Problem
 from redbroker.admin.reports.problems import storage_state
 from redbroker.admin.reports.problems.storage_state import count_following_replicas
 from redbroker.admin.reports.services import load_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
@@ -49,7 +50,7 @@ async def wait_for(engine: Engine, *expected: str) -> list[Problem]:
     problems: list[Problem] = []
 
     async def has_expected() -> bool:
-        problems[:] = await load_problems(engine, LogSurvey(engine.log, engine.status))
+        problems[:] = await load_problems(engine, ADMIN_EXTENSIONS, LogSurvey(engine.log, engine.status))
         return tuple(f"{problem['severity']} {problem['kind']}" for problem in problems) == expected
 
     try:
@@ -78,7 +79,7 @@ async def kill_after_snapshot(engine: Engine, master: Server) -> tuple[Topic, li
     master.command("SAVE")
     assert await can_write(engine, orders)
     master.kill()
-    problems = await load_problems(engine, LogSurvey(engine.log, engine.status))
+    problems = await load_problems(engine, ADMIN_EXTENSIONS, LogSurvey(engine.log, engine.status))
     [problem] = [problem for problem in problems if problem["kind"] == "redis_down"]
     return orders, re.findall("`(.*?)`", problem["remedy"])
 
@@ -168,7 +169,7 @@ async def test_a_lost_replica_is_critical_while_any_topic_needs_it(pair: list[Se
 
 async def test_a_replica_is_not_missing_before_its_first_acknowledgement(pair: list[Server]) -> None:
     async with open_engine(Settings(storage_url=pair[0].url, replicas=1, min_insync_replicas=1)) as engine:
-        [master] = (await storage_state.load_storage_state(engine)).masters
+        [master] = (await storage_state.load_storage_state(engine, ADMIN_EXTENSIONS)).masters
         assert master.copies.in_sync == 2
 
 
@@ -259,5 +260,5 @@ async def test_a_master_that_hangs_is_named_and_a_pause_costs_no_map() -> None:
             server.stop()
             await wait_for(engine, "critical redis_down", "unknown unknown")
             asyncio.get_running_loop().call_later(storage_state.WAIT_S + 0.2, server.cont)
-            service_map = await load_service_map(engine, ReportRequest())
+            service_map = await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest())
             assert [topic["name"] for topic in service_map["topics"]] == ["orders"]

@@ -17,6 +17,7 @@ from redbroker.admin.reports.problems import failure_shares
 from redbroker.admin.reports.service_facts import GroupFacts, ServiceFacts
 from redbroker.admin.reports.services import build_service_map, load_service_map
 from redbroker.app.handlers import due_steps, read_limits
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base import troubles
 from redbroker.base.troubles import Owner, Trouble
 from redbroker.cli.services_view import describe_link
@@ -224,7 +225,7 @@ async def wait_for(server: Server, kind: str, is_expected: Callable[[Any], objec
     async with Connection(server.url) as connection:
         engine: Any = connection.engine
         while time.monotonic() < deadline_s:
-            problems = (await load_service_map(engine, ReportRequest()))["problems"]
+            problems = (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))["problems"]
             problem = next((problem for problem in problems if problem["kind"] == kind), None)
             if is_expected(problem):
                 return problem
@@ -275,7 +276,7 @@ async def test_failing_jobs_are_counted_and_the_advice_runs_them(app: RedBroker,
     async def load_link() -> Any:
         async with Connection(valkey.url) as connection:
             engine: Any = connection.engine
-            links = (await load_service_map(engine, ReportRequest()))["links"]
+            links = (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))["links"]
         return next(link for link in links if link["group"] == "hooks")
 
     async with app:

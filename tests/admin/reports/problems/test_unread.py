@@ -14,6 +14,7 @@ from redbroker.admin.reports.problem_rows import Problem, sort_problems
 from redbroker.admin.reports.problems.selection import select_for_service
 from redbroker.admin.reports.service_facts import load_service_facts
 from redbroker.admin.reports.services import build_service_map
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -51,7 +52,9 @@ async def engine(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 async def load_problems(engine: Engine, **permissions: Any) -> list[Problem]:
-    service_map = build_service_map(await load_service_facts(engine), [], ReportRequest(**permissions))
+    service_map = build_service_map(
+        await load_service_facts(engine, ADMIN_EXTENSIONS), [], ReportRequest(**permissions)
+    )
     return [problem for problem in service_map["problems"] if problem["kind"].startswith("deleted_")]
 
 
@@ -124,7 +127,7 @@ async def test_a_look_that_was_never_closed_has_no_critical_loss_even_if_it_retu
     key = GroupKeys(engine.settings.key_prefix, "billing").beats
     await engine.storage.call(key, "ZADD", key, await engine.activity.cluster_now_ms() - 1, "ann")
     await engine.groups.step("billing", Expire(("ann",)))
-    assert not (await load_service_facts(engine)).groups["billing"].members
+    assert not (await load_service_facts(engine, ADMIN_EXTENSIONS)).groups["billing"].members
     await engine.janitor.trim()
     [problem] = await load_problems(engine)
     assert problem["severity"] == "warning"
@@ -172,7 +175,7 @@ async def test_a_service_has_the_losses_of_its_group_in_a_topic_without_a_link(e
     await search.start(engine, 1, "payments")
     await engine.topics.configure("orders", {"retention.ms": "1000"})
     await engine.janitor.trim()
-    service_map = build_service_map(await load_service_facts(engine), [], ReportRequest())
+    service_map = build_service_map(await load_service_facts(engine, ADMIN_EXTENSIONS), [], ReportRequest())
     assert [problem["id"] for problem in select_for_service(service_map, "shop")] == ["deleted_unread:search:orders"]
     assert select_for_service(service_map, "other") == []
 

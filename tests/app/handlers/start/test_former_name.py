@@ -18,6 +18,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.renaming import retry_mover
 from redbroker.admin.renaming.succession import RESERVED_MS
 from redbroker.app.handlers.start import former_name
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import Commit, Offsets
 from redbroker.engine.groups.renames import Renames
@@ -321,7 +322,7 @@ async def test_the_option_can_stay(
             await until(lambda: service.attempts == {0: [1, 1], 1: [1, 1]})  # the reset is not undone
             monkeypatch.setattr("redbroker.admin.renaming.succession.RESERVED_MS", RESERVED_MS // 1_000_000)
             await asyncio.sleep(2 * former_name.RENEW_S)
-            await delete_groups(OverRedis(engine), ["old"])
+            await delete_groups(OverRedis(engine, ADMIN_EXTENSIONS), ["old"])
         await service.run_once("new", "old")
     assert await load_new_names(valkey.url) == {"old": "new"}
     assert service.attempts == {0: [1, 1], 1: [1, 1], 2: [1]}

@@ -9,6 +9,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.admin.reports.index import find_builder
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.client.remote import channel
 from redbroker.engine import Engine
 from redbroker.engine.audit.stored_audit import Part
@@ -224,6 +225,6 @@ def test_a_worker_names_itself_as_too_old_for_an_unknown_report(shop: Teams, mon
         return await real(self, name, *limit, **(fields | {"report": "later"} if name == "report" else fields))
 
     real = channel.Channel.ask
-    assert find_builder("later") is None
+    assert find_builder("later", ADMIN_EXTENSIONS) is None
     monkeypatch.setattr(channel.Channel, "ask", ask)
     assert "is older than the command. fix: update" in shop.user("bob").error("queue list")

@@ -8,6 +8,7 @@ import pytest
 
 from redbroker.admin.over_redis import OverRedis
 from redbroker.app.app import RedBroker
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.features.jobs.admin.queues import cancel_job
@@ -52,7 +53,7 @@ async def reason(sent: SentJob, then: Callable[[], Awaitable[object]] | None = N
 async def test_a_cancelled_job(jobs: Queue[str]) -> None:
     engine = jobs.app.connection.engine
     topic = engine.topics.all()["jobs"]
-    for cancel in (lambda: jobs.cancel("one"), lambda: cancel_job(OverRedis(engine), "jobs", "one")):
+    for cancel in (lambda: jobs.cancel("one"), lambda: cancel_job(OverRedis(engine, ADMIN_EXTENSIONS), "jobs", "one")):
         for delay in ("1h", None):
             began_s = time.monotonic()
             sent = await jobs.send("a", unique="one", delay=delay, result=True)

@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from redbroker import Job, JobError, RedBroker, Retry, TryAgain
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from tests.support.outbox_service import METADATA
 from tests.support.remote_engines import redirect
 from tests.support.repetitions import seeds
@@ -174,7 +175,9 @@ async def test_a_redriven_job_begins_anew_and_does_not_expire(valkey: Server, un
             await sent.result()
         await asyncio.sleep(60)
         redriven_s = time.time()
-        await resend(RedisSender(app.connection, app.connection.engine.topics.all()["work.dlq"]), Selection())
+        await resend(
+            RedisSender(app.connection, ADMIN_EXTENSIONS, app.connection.engine.topics.all()["work.dlq"]), Selection()
+        )
         await sent.result()
         status = await sent.status()
     job = jobs[-1]

@@ -19,6 +19,7 @@ import pytest
 from redbroker.admin.over_redis import OverRedis
 from redbroker.app.app import RedBroker
 from redbroker.app.retries import Retry
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.client.errors import DeliveryError
 from redbroker.engine.rules.presence import GRACE_S
 from redbroker.engine.shares.reader import ShareReader
@@ -603,7 +604,7 @@ async def test_a_pause_lets_running_jobs_finish_and_begins_no_other(valkey: Serv
     operator = RedBroker(valkey.url)
     service.slow = dict.fromkeys(range(40), 0.001) | dict.fromkeys(range(40, 60), 3)
     async with service.app, operator.sending():
-        cluster = OverRedis(operator.connection.engine)
+        cluster = OverRedis(operator.connection.engine, ADMIN_EXTENSIONS)
         await asyncio.gather(*map(service.queue.send, range(60)))
         await until(lambda: len(service.began) == 42)
         assert (await queue_snapshot(cluster, "numbers"))["running"] > 2, "the process has locked jobs ahead"

@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from redbroker import Job, JobError, RedBroker, Retry, SoftTimeout
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from tests.support.outbox_service import METADATA
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -114,7 +115,9 @@ async def test_a_redrive_keeps_the_limit(valkey: Server) -> None:
     async with app:
         await sleeper.sleep.options(timeout_s=2).send("dead")
         await until(lambda: sleeper.limits)
-        await resend(RedisSender(app.connection, app.connection.engine.topics.all()["work.dlq"]), Selection())
+        await resend(
+            RedisSender(app.connection, ADMIN_EXTENSIONS, app.connection.engine.topics.all()["work.dlq"]), Selection()
+        )
         await until(lambda: len(sleeper.limits) == 2)
     assert sleeper.limits == [("dead", 2), ("dead", 2)]
 

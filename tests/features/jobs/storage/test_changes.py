@@ -11,6 +11,7 @@ from redbroker import RedBroker, Retry, SentJob
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.shares import ShareLimits
@@ -47,11 +48,13 @@ class Mails:
         return QueueChanges(self.app.connection.engine, "mails")
 
     async def snapshot(self) -> dict[str, Any]:
-        return await queue_snapshot(OverRedis(self.app.connection.engine), "mails")
+        return await queue_snapshot(OverRedis(self.app.connection.engine, ADMIN_EXTENSIONS), "mails")
 
     async def redrive(self) -> None:
         letters = self.app.connection.engine.topics.all()["mails.dlq"]
-        assert (await resend(RedisSender(self.app.connection, letters), Selection())).sent == {"mails": 1}
+        assert (await resend(RedisSender(self.app.connection, ADMIN_EXTENSIONS, letters), Selection())).sent == {
+            "mails": 1
+        }
 
     async def state(self, sent: SentJob, after_s: float = 0) -> tuple[str, int]:
         await asyncio.sleep(after_s)
@@ -154,10 +157,10 @@ async def test_emptying_does_not_count_the_marker_of_deleted_jobs(mails: Mails) 
     for value in ("fails", "0", "0", "0"):
         await mails.send(value)
     await asyncio.sleep(1)
-    await pause_queue(OverRedis(engine), "mails")
+    await pause_queue(OverRedis(engine, ADMIN_EXTENSIONS), "mails")
     await engine.part(FinishedJobs).delete(engine.topics.all()["mails"], 0, "mails", 1, int(time.time() * 1000))
     assert (await mails.snapshot())["partitions"][0]["end"] == 5
-    assert await empty_queue(OverRedis(engine), "mails") == 1
+    assert await empty_queue(OverRedis(engine, ADMIN_EXTENSIONS), "mails") == 1
 
 
 @pytest.mark.parametrize("delay", [None, "5s"])
@@ -243,7 +246,7 @@ async def test_a_dead_letter_returns_to_its_queue_although_its_headers_were_pass
 async def test_jobs_are_cancelled_if_their_queue_is_emptied(mails: Mails) -> None:
     jobs = [await mails.send("fails", unique=unique, result=True) for unique in (None, "a")]
     await asyncio.sleep(1)
-    await pause_queue(cluster := OverRedis(mails.app.connection.engine), "mails")
+    await pause_queue(cluster := OverRedis(mails.app.connection.engine, ADMIN_EXTENSIONS), "mails")
     await asyncio.sleep(1)
     jobs += [await mails.send("0", priority=each, result=True) for each in ("high", "normal")]
     assert await empty_queue(cluster, "mails") == 4
@@ -260,7 +263,7 @@ async def test_the_results_of_a_deleted_queue_expire_soon(valkey: Server) -> Non
         )
         await engine.part(JobParts).results.note(jobs[0].id, lock_ms=60_000)
         assert await jobs[0].cancel()
-        await delete_queue(OverRedis(engine), "mails")
+        await delete_queue(OverRedis(engine, ADMIN_EXTENSIONS), "mails")
         assert [(await mails.state(each))[0] for each in jobs] == ["cancelled", "failed", "failed"]
         for key in (ResultKeys(engine.settings.key_prefix, each.id).result for each in jobs):
             assert 0 < await engine.storage.call(key, "PTTL", key) <= 3_600_000
@@ -278,7 +281,9 @@ async def test_a_queue_that_is_named_as_a_priority_is_another_one(valkey: Server
         assert await QueueChanges(engine, "mails").cancel("a") == "unknown"
         assert not (await list_jobs(engine, "mails", "waiting"))["jobs"]
         for name in ("mails.low", "mails"):
-            assert [each["topic"] for each in (await queue_snapshot(OverRedis(engine), name))["schedules"]] == [name]
+            assert [
+                each["topic"] for each in (await queue_snapshot(OverRedis(engine, ADMIN_EXTENSIONS), name))["schedules"]
+            ] == [name]
 
 
 async def test_dead_letters_count_in_a_topic_with_its_own_name(valkey: Server) -> None:
@@ -292,7 +297,7 @@ async def test_dead_letters_count_in_a_topic_with_its_own_name(valkey: Server) -
     async with app:
         await mails.send("0")
         await asyncio.sleep(1)
-        assert (await queue_snapshot(OverRedis(app.connection.engine), "mails"))["dead_letters"] == 1
+        assert (await queue_snapshot(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), "mails"))["dead_letters"] == 1
 
 
 async def test_a_name_that_is_not_utf_8_can_be_in_the_audit_log(mails: Mails) -> None:

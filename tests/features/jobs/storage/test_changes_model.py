@@ -35,6 +35,7 @@ from hypothesis.stateful import (
 import redbroker
 from redbroker import Connection, JobError, RedBroker, Retry, SentJob
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.broker.metrics.cluster import write_groups
 from redbroker.cli import running
 from redbroker.console.access import Access
@@ -112,7 +113,7 @@ class Machine(RuleBasedStateMachine):
         self.compared = Counter[Job]()
         self.connection = self.run(self.operator.enter_async_context(Connection(URL)))
         self.engine = self.connection.engine
-        self.cluster = OverRedis(self.engine)
+        self.cluster = OverRedis(self.engine, ADMIN_EXTENSIONS)
         self.changes = QueueChanges(self.engine, QUEUE)
         self.model = Model(self.run(self.sleep_until(0)) // 1 + 1.5)
         self.run(self.sleep_until(self.model.now))

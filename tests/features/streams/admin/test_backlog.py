@@ -9,6 +9,7 @@ from redbroker import RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.trace.evidence import NO_MEMBERS
 from redbroker.admin.trace.lines import Outcome
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.background import cancel_and_wait
 from redbroker.features.streams.admin import backlog as stream_backlog
 from tests.admin.trace.tracing import trace
@@ -49,7 +50,7 @@ def build_sender(url: str) -> RedBroker:
 
 
 async def trace_booking(sender: RedBroker, key: str) -> Outcome:
-    timeline = await trace(OverRedis(sender.connection.engine), key)
+    timeline = await trace(OverRedis(sender.connection.engine, ADMIN_EXTENSIONS), key)
     [line] = [line for line in timeline.lines if line.origin.topic == "bookings"]
     [outcome] = line.outcomes
     return outcome

@@ -5,6 +5,7 @@ import pytest
 from redbroker import Admin, KafkaError, RedBroker, tumbling
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.features.streams.admin.reset import reset_application
 from redbroker.features.streams.run import query
 from tests.support.servers import Server
@@ -126,7 +127,7 @@ async def test_a_sender_that_starts_first_registers_the_application(valkey: Serv
         assert await web.query("visits").get("ann") is None
         async with RedBroker(valkey.url, application_id="shop") as reader:
             assert await reader.query("visits").get("ann") is None
-        await reset_application(OverRedis(web.connection.engine), "shop", Position("start"))
+        await reset_application(OverRedis(web.connection.engine, ADMIN_EXTENSIONS), "shop", Position("start"))
     async with build_windows(valkey.url, "1m") as app:
         assert await app.query("visits").windows("ann") == {}
     with pytest.raises(KafkaError, match=r"has other windows than before.*reset shop`\. This process only sends"):
@@ -167,7 +168,7 @@ async def test_a_running_sender_finds_its_stores_after_a_deployment(
     async with web.sending():
         assert await web.query("count-1").get("y") is None
         if is_reset:
-            await reset_application(OverRedis(web.connection.engine), "shop", Position("start"))
+            await reset_application(OverRedis(web.connection.engine, ADMIN_EXTENSIONS), "shop", Position("start"))
         async with build_unnamed_counts(valkey.url, "yx" if is_reset else "xy") as app:
             for topic in "xy":
                 await app.send(topic, 1, key=topic)
@@ -183,7 +184,7 @@ async def test_a_sender_whose_code_no_longer_fits_warns_and_reads_by_name(
     web = build_windows(valkey.url, "1h")
     async with web.sending():
         assert await web.query("visits").windows("ann") == {}
-        await reset_application(OverRedis(web.connection.engine), "shop", Position("start"))
+        await reset_application(OverRedis(web.connection.engine, ADMIN_EXTENSIONS), "shop", Position("start"))
         async with build_windows(valkey.url, "1m") as app:
             await app.send("clicks", 1, key="ann", timestamp_ms=0)
             await until_settled(app)

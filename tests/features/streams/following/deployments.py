@@ -12,6 +12,7 @@ from redbroker.admin import topics as admin
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
 from redbroker.app.testing.app_test import AppTest
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.advice import Advice, forget_reminders
 from redbroker.features.streams.admin.duplicates import reset_without_duplicates
 
@@ -147,7 +148,7 @@ class Deployments(AppTest):
     async def reset(self, to: str = "start") -> None:
         """Do what `redbroker streams reset shop` does."""
         await self.stop()
-        await reset_without_duplicates(OverRedis(self.engine), "shop", Position(to))  # type: ignore[arg-type]
+        await reset_without_duplicates(OverRedis(self.engine, ADMIN_EXTENSIONS), "shop", Position(to))  # type: ignore[arg-type]
         for key in self._server.command("KEYS", "*{s:shop:*"):  # a reset scans for them, which needs a real server
             self._server.command("DEL", key)
 
@@ -156,7 +157,7 @@ class Deployments(AppTest):
         command, topic, *options = warning.rpartition("redbroker topic ")[2].split()
         values = options[1::2]
         if command == "add-partitions":
-            await admin.add_partitions(OverRedis(self.engine), topic, int(values[0]), dry_run=False)
+            await admin.add_partitions(OverRedis(self.engine, ADMIN_EXTENSIONS), topic, int(values[0]), dry_run=False)
         else:
             configs = dict(value.split("=") for value in values)
-            await admin.alter_configs(OverRedis(self.engine), topic, configs, [])
+            await admin.alter_configs(OverRedis(self.engine, ADMIN_EXTENSIONS), topic, configs, [])

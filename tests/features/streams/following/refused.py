@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from redbroker import RedBroker
 from redbroker.admin import topics as admin
 from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.features.streams.plan import change_notices as notices
 from tests.features.streams.following.at_run_time import ONE, pair
 from tests.features.streams.following.at_the_start import REPLACED, count_in_two_partitions, join_in_other_task
@@ -139,7 +140,7 @@ def inserts_join_that_needs_copy(app: RedBroker, is_fixed: bool) -> list[Step]:
 
 async def delete_internal_topic(run: Deployments, refusal: str) -> None:
     name = refusal.partition("`redbroker topic delete ")[2].partition("`")[0]
-    await admin.delete_topic(OverRedis(run.engine), name)
+    await admin.delete_topic(OverRedis(run.engine, ADMIN_EXTENSIONS), name)
 
 
 def leave_record_in_internal_topic(app: RedBroker) -> list[Step]:
@@ -197,7 +198,9 @@ def separates_topics(app: RedBroker, is_fixed: bool) -> list[Step]:
 def count_and_add_partitions(app: RedBroker) -> list[Step]:
     async def add_partitions(run: Deployments) -> None:
         await run.stop()
-        await OverRedis(run.engine).add_partitions("in", 3)  # as a Kafka client does. The command refuses it
+        await OverRedis(run.engine, ADMIN_EXTENSIONS).add_partitions(
+            "in", 3
+        )  # as a Kafka client does. The command refuses it
 
     return [*count_in_two_partitions(app), add_partitions]
 

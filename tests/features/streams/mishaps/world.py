@@ -20,6 +20,7 @@ import redbroker.engine.redis.storage  # noqa: F401  # before the clocks are rep
 from redbroker import RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.features.streams.admin.applications import load_application
 from redbroker.features.streams.admin.reports import snapshot
@@ -388,7 +389,9 @@ class World(logging.Handler):
         """Begin anew: with the first record, or at the time of one. Tables are read from their start."""
         await asyncio.sleep(SESSION_S + 1 if self._killed else 0)
         to_ms = 0 if to is None else self.written[to].timestamp_ms
-        await reset_application(OverRedis(self._engine), NAME, Position.parse("start" if to is None else f"@{to_ms}"))
+        await reset_application(
+            OverRedis(self._engine, ADMIN_EXTENSIONS), NAME, Position.parse("start" if to is None else f"@{to_ms}")
+        )
         begun = set()
         self.seen.records = []
         self.seen.warnings = []

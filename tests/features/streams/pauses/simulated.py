@@ -9,6 +9,7 @@ from random import Random
 from redbroker import RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.features.streams.admin.reset import reset_application
 from tests.features.streams.pauses.feeds import Feed
 from tests.features.streams.pauses.programs import Program
@@ -51,4 +52,4 @@ def simulate(program: Program, feed: Feed, seed: int, sender: Connection) -> Non
 
 
 async def reset(client: RedBroker) -> None:
-    await reset_application(OverRedis(client.connection.engine), APPLICATION, Position("start"))
+    await reset_application(OverRedis(client.connection.engine, ADMIN_EXTENSIONS), APPLICATION, Position("start"))

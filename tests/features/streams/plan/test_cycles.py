@@ -11,6 +11,7 @@ import pytest
 from redbroker import Connection, RedBroker, session, sliding, tumbling
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.features.streams.admin.reset import delete_application, reset_application
 from redbroker.features.streams.declare.topology import find_plan
@@ -288,12 +289,12 @@ async def test_an_app_with_state_gets_its_copies_after_a_reset(
 
     caplog.clear()
     async with Connection(valkey.url) as connection:
-        await reset_application(OverRedis(connection.engine), "shop", Position("start"))
+        await reset_application(OverRedis(connection.engine, ADMIN_EXTENSIONS), "shop", Position("start"))
     assert await change_partner(app, 3)
     assert "In a replay" not in caplog.text
     async with Connection(valkey.url) as connection:
         assert await connection.engine.topics.find("shop-partners-copy") is not None
-        await delete_application(OverRedis(connection.engine), "shop")
+        await delete_application(OverRedis(connection.engine, ADMIN_EXTENSIONS), "shop")
         assert await connection.engine.topics.find("shop-partners-copy") is None
     assert not valkey.command("KEYS", "rb:{s:shop:*")
 

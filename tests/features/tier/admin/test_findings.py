@@ -10,6 +10,7 @@ import orjson
 import pytest
 
 from redbroker.admin.doctor.findings import examine
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS, open_engine
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
@@ -86,7 +87,7 @@ async def test_the_advice_to_recover_ends_with_the_recovery(engine: Engine, valk
         await until(lambda: valkey.command("HEXISTS", keys.tier, f"failure:{engine.workers.node_id}"))
     assert b"redbroker tier recover" in b"".join(valkey.command("HVALS", keys.tier))
     await again(valkey.url, f"file://{tmp_path}")
-    _, findings = await examine(engine.settings, EXTENSIONS)
+    _, findings = await examine(engine.settings, EXTENSIONS, ADMIN_EXTENSIONS)
     assert [finding for finding in findings if "recover" in finding.fix] == []
 
 

@@ -9,6 +9,7 @@ import pytest
 from redbroker import Context, JobError, RedBroker, Retry
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.features.jobs.app.sets.keeper import SetKeeper
 from redbroker.features.jobs.storage.changes import QueueChanges
 from redbroker.features.jobs.storage.emptying import skip_waiting
@@ -419,7 +420,7 @@ async def test_a_redriven_final_job_takes_turns_with_a_newer_one(
         await asyncio.sleep(1)
         failing.clear()
         dead_letters: Any = app.connection.engine.topics.get("exports.dlq")
-        await resend(RedisSender(app.connection, dead_letters), Selection())
+        await resend(RedisSender(app.connection, ADMIN_EXTENSIONS, dead_letters), Selection())
         await asyncio.sleep(30)
     assert " ".join(steps) == expected
 

@@ -9,6 +9,7 @@ from redbroker import RedBroker
 from redbroker.admin.dead_letters.resending import ResendOutcome, Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.app.testing.app_test import AppTest
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.client.failure_headers import parse_history
 from redbroker.features.streams.run.tasks.dead_letters import DeadLetters
 from tests.features.streams.run.tasks.test_left_out import sums
@@ -17,7 +18,9 @@ from tests.support.streams import send_together
 
 
 async def resent(app: RedBroker, t: AppTest, selection: Selection | None = None) -> ResendOutcome:
-    outcome = await resend(RedisSender(app.connection, t.engine.topics.all()["dead"]), selection or Selection())
+    outcome = await resend(
+        RedisSender(app.connection, ADMIN_EXTENSIONS, t.engine.topics.all()["dead"]), selection or Selection()
+    )
     await t.settle()
     return outcome
 
