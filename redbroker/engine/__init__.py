@@ -292,13 +292,6 @@ class Engine:
             get_troubles=lambda: self.troubles,
         )
 
-    # --- features, which are imported at their first use ------------------------------------------------------------
-
-    @cached_property
-    def schedules(self) -> Schedules:
-        """The schedules of queues."""
-        return self.part(import_job_parts()).schedules
-
     # --- calls -----------------------------------------------------------------------------------------------------
 
     @property
