@@ -40,7 +40,6 @@ from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.base.troubles import Troubles
 from redbroker.engine.keys import SecurityKeys
 from redbroker.engine.lifetime import Lifetime
-from redbroker.engine.wiring import import_job_parts
 
 if TYPE_CHECKING:
     from redbroker.engine.audit.changes import Changes
@@ -87,7 +86,6 @@ if TYPE_CHECKING:
     from redbroker.engine.transactions.abandoned import Abandoned
     from redbroker.engine.transactions.transactions import Transactions
     from redbroker.engine.transactions.writes import TransactionalWrites
-    from redbroker.engine.wiring import Schedules
     from redbroker.settings.config import Settings
 
 __all__ = ["Engine"]
