@@ -44,6 +44,7 @@ SENDER_MODULES_MAX = 349
 """A script that sends one job spends most of its time on imports."""
 HANDLER_PACKAGES = f"""
     {SENDER_PACKAGES} {" ".join(SENDER_MODULES)} admin admin.reports app.shapes engine.groups engine.transactions
+    app.handlers.call app.handlers.commit app.handlers.order app.handlers.start
 """
 
 OF_HANDLERS = {

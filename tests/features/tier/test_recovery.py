@@ -413,7 +413,7 @@ async def test_the_old_cluster_stops_writing_and_a_test_system_only_reads(
 ) -> None:
     async with tiered_engine(valkey.url, bucket) as old:
         topic, copied = await filled(old)
-        assert old.tier.owner is not None
+        assert old.part(WorkerTier).owner is not None
         questions: list[str] = []
         settings = Settings(storage_url=redis7.url, tier_url=bucket)
         how: dict[str, Any] = {"before_ms": None, "missing": False, "dry_run": False}
@@ -424,23 +424,23 @@ async def test_the_old_cluster_stops_writing_and_a_test_system_only_reads(
         await recover(settings, lambda _: False, only_read=True, **how)
         async with tiered_engine(redis7.url, bucket) as test:
             assert await read_all(test, topic) == list(range(copied))
-            assert not await test.tier.may_write()
-            assert test.tier.owner is not None
-            assert "test cluster" in test.tier.owner.explain(await test.tier.owner.compare())[0]
-            await old.tier.owner.check()
-            assert old.tier.owner.owned
+            assert not await test.part(WorkerTier).may_write()
+            assert test.part(WorkerTier).owner is not None
+            assert "test cluster" in test.part(WorkerTier).owner.explain(await test.part(WorkerTier).owner.compare())[0]
+            await old.part(WorkerTier).owner.check()
+            assert old.part(WorkerTier).owner.owned
 
             with pytest.raises(StorageError, match="This Redis owns the bucket"):
                 await recover(Settings(storage_url=valkey.url, tier_url=bucket), lambda _: True, only_read=True, **how)
-            await old.tier.owner.check()
-            assert old.tier.owner.owned
+            await old.part(WorkerTier).owner.check()
+            assert old.part(WorkerTier).owner.owned
 
             await claim(settings)
-            assert test.tier.owner is not None
-            await test.tier.owner.check()
-            assert test.tier.owner.owned
-            await old.tier.owner.check()
-            assert not old.tier.owner.owned
+            assert test.part(WorkerTier).owner is not None
+            await test.part(WorkerTier).owner.check()
+            assert test.part(WorkerTier).owner.owned
+            await old.part(WorkerTier).owner.check()
+            assert not old.part(WorkerTier).owner.owned
 
 
 async def test_a_bucket_without_a_cluster_or_with_several_is_an_error(valkey: Any, bucket: str, tmp_path: Path) -> None:

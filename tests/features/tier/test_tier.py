@@ -149,7 +149,7 @@ async def test_a_worker_starts_although_the_bucket_of_its_cluster_has_an_error(
         Settings(storage_url=valkey.url, key_prefix="other", tier_url=f"file://{tmp_path}/bucket")
     ) as new:
         with pytest.raises(KafkaError):
-            await new.tier.open()
+            await new.part(WorkerTier).open()
 
 
 async def test_a_deleted_record_is_not_the_newest_one(engine: Engine) -> None:

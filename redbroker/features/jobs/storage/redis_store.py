@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.errors import KafkaError, value_or_raise
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Read, gather_results
 from redbroker.engine.metadata.configs import list_priority_topics
@@ -25,7 +26,6 @@ from redbroker.features.jobs.rules.timetable import (
 from redbroker.features.jobs.rules.unique_purpose import read_purpose
 from redbroker.features.jobs.storage.batches import BYTES_MAX, HEADERS_MAX, has_key
 from redbroker.features.jobs.storage.changes import STORE_TIMEOUT_S, QueueChanges
-from redbroker.features.jobs.storage.finished import FinishedJobs
 from redbroker.features.jobs.storage.option_rules import check_skip_if_busy
 from redbroker.features.jobs.storage.origin import Origin, encode_no_result
 from redbroker.features.jobs.storage.parking import (
@@ -646,6 +646,9 @@ class RedisStore(RedisSets):
         await self._engine.activity.store(self._queue, part, texts)
 
     async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
+        with IMPORT_LOCK:  # a mere sender does not need it
+            from redbroker.features.jobs.storage.finished import FinishedJobs
+
         await self._engine.part(FinishedJobs).delete(topic, partition, self._queue, keep_ms, now_ms)
 
 
