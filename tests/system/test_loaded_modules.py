@@ -23,7 +23,7 @@ SENDER_PACKAGES = """
 """The packages of RedBroker whose modules a sender may load, except `NOT_OF_SENDERS`."""
 SENDER_MODULES = {
     "app.handlers": "batch_context event_group handler_inbox subscription",
-    "app.wiring": "calls connection engine",
+    "app.wiring": "connection engine schemas",
     "client.consumer": "config",
     "engine.janitor": "election intervals",
     "engine.reports": "activity service_reporter service_reports",

@@ -14,9 +14,9 @@ from redbroker.app.checking.sample_verdict import judge_sample
 from redbroker.app.checking.samples import load_sample
 from redbroker.app.declarations.listing import iterate_declarations
 from redbroker.app.shapes.compare import Finding
-from redbroker.app.wiring import calls as wiring
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.connection import Connection
+from redbroker.app.wiring.jobs import decode_queue_backlog
 from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ async def _decode_backlogs(cluster: Cluster, declared: Declarations, records_max
         backlogs.append(backlog)
     for queue in declared.queues.values():
         if queue.workers:
-            backlog = await wiring.decode_queue_backlog(cluster, queue, records_max)
+            backlog = await decode_queue_backlog(cluster, queue, records_max)
             backlogs.append(backlog)
     if declared.streams is not None:
         sources, _ = declared.streams.list_outer_topics()

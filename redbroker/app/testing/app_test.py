@@ -23,8 +23,8 @@ from redbroker.app.hosting.instance import Instance
 from redbroker.app.testing.blocking_test import BlockingAppTest
 from redbroker.app.testing.running_clock import keep_loop_clock_running
 from redbroker.app.topics.declared import TopicOf, get_topic_name
-from redbroker.app.wiring import calls as wiring
 from redbroker.app.wiring.connection import Connection
+from redbroker.app.wiring.jobs import list_test_jobs
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.errors import KafkaError
 from redbroker.client.clock import ManualClock
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.hosting.host import Host
-    from redbroker.app.wiring.calls import FunctionQueue, JobFunction
+    from redbroker.app.wiring.jobs import FunctionQueue, JobFunction
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -310,7 +310,7 @@ class AppTest:
 
         For the jobs that were sent to another queue with `options(queue=…)`, pass that `queue`.
         """
-        return await wiring.list_test_jobs(function, queue, self.engine, self._read_partition)
+        return await list_test_jobs(function, queue, self.engine, self._read_partition)
 
     async def settle(self) -> None:
         """Wait until every record that is due is done. Raises what stopped the app, or TimeoutError after 10 s."""

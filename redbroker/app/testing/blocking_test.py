@@ -36,7 +36,7 @@ from redbroker.client.types import ConsumerRecord, Sent
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.sending.app_loop import AppLoop
-    from redbroker.app.wiring.calls import FunctionQueue, JobFunction
+    from redbroker.app.wiring.jobs import FunctionQueue, JobFunction
     from redbroker.client.clock import ManualClock
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from redbroker.app.wiring import calls as wiring
+from redbroker.app.wiring.schemas import create_schema_registry
 from redbroker.base.troubles import Troubles
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class AppSchemas(dict[str, Sequence[TopicSchema]]):
         if self._registry is None:
             assert self._started_with is not None
             settings, under_test = self._started_with
-            self._registry = wiring.create_schema_registry(settings, under_test=under_test)
+            self._registry = create_schema_registry(settings, under_test=under_test)
         return self._registry
 
     def problems(self) -> dict[str, str]:

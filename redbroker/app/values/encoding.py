@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.values.missing_tags import add_tag_check
 from redbroker.app.values.own_serializers import build_user_serdes
-from redbroker.app.wiring import calls as wiring
+from redbroker.app.wiring.schemas import create_topic_schema
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
 from redbroker.client.serializers import make_serializer
@@ -47,7 +47,7 @@ def build_serdes(topic: str, part: str, data_type: Any, encoding: Encoding) -> S
     if schema is None:
         serde = make_serializer(data_type)
         return Serdes(add_tag_check(serde, data_type) if part == "value" else serde, serde)
-    topic_schema = wiring.create_topic_schema(topic, part, data_type, schema)
+    topic_schema = create_topic_schema(topic, part, data_type, schema)
     return Serdes(topic_schema.serde, topic_schema.state_serde, topic_schema)
 
 

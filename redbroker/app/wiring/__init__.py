@@ -7,5 +7,5 @@ here. Each feature is imported in the function that first needs it, so that a se
     admin_extensions.py                what admin needs of all features, also for the commands and the console
     connection.py, producer.py,        the clients that users import: those of the core, with all features
     consumer.py, admin.py
-    calls.py                           what the lower folders of the app need of schemas and jobs
+    schemas.py, jobs.py                what the lower folders of the app need of these features
 """
