@@ -90,6 +90,13 @@ def test_only_one_package_imports_redis_libraries(path: Path) -> None:
         assert not REDIS & set(re.findall(r"^ *(?:import|from(?= \S+ import )) (\w+)", path.read_text(), re.M))
 
 
+def test_the_core_names_no_module_of_a_feature() -> None:
+    """The import contracts cannot see an import by a string, or a path."""
+    folders = [ROOT / "redbroker" / name for name in ("engine", "client", "admin", "broker")]
+    files = [path for folder in folders for path in folder.rglob("*.py")]
+    assert not [ids(path) for path in files if re.search(r'redbroker\.features|/ "features"', path.read_text())]
+
+
 INTERNALS = {
     "redbroker/app/calls/django_connections.py": "django",
     "redbroker/app/calls/log_fields.py": "logging",

@@ -5,6 +5,6 @@ admin/                                   values with a schema, as commands and t
 avro*.py, protobuf*.py, json_schema.py   the three formats; schema.py has what they share
 registry.py, readers.py                  the requests to the registry, and a decoder for each schema id
 
-The app reaches this package through `app/wiring/schemas.py`. The modules import the libraries of the extra `schemas` only when
-they use them.
+The app reaches this package through `app/wiring/schemas.py`. The modules import the libraries of the extra `schemas`
+only when they use them.
 """
