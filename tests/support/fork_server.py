@@ -73,10 +73,10 @@ def enter(request: dict[str, Any], reply: int, net: int, mnt: int, *streams: int
     os.environ.update(request["environment"])
     if request["start_new_session"]:
         os.setsid()
-    if request["process_group"] >= 0:
+    if request["process_group"] is not None:
         os.setpgid(0, request["process_group"])
-    if request["gid"] is not None:
-        os.setregid(request["gid"], request["gid"])
+    if request["group"] is not None:
+        os.setregid(request["group"], request["group"])
     os.write(reply, b"%d" % os.getpid())
     os.close(reply)
 

@@ -1,8 +1,9 @@
 """Starts Python programs as forks of a process that has imported RedBroker. Also a plugin of pytest.
 
-Tests start hundreds of programs, and the imports of each take half a second. So on Linux, `subprocess.Popen` forks
-`python -m` with one of our modules, and each program whose first words are `WARM`. The fork has the arguments, the
-environment, the folder and the streams that the test has given, and is a child of the test's process.
+Tests start hundreds of programs, and the imports of each take half a second. So on Linux, `subprocess.Popen` is a
+subclass during the tests. It forks `python -m` with one of our modules, and each program whose first words are `WARM`.
+The fork has the arguments, the environment, the folder and the streams that the test has given, and is a child of the
+test's process.
 
 Forks have imported more than the program does, and share their hash seed. A test that must see the real start of a
 program takes the fixture `new_python`.
@@ -10,7 +11,6 @@ program takes the fixture `new_python`.
 
 import contextlib
 import ctypes
-import inspect
 import json
 import os
 import socket
@@ -27,10 +27,11 @@ ROOT = Path(__file__).parents[2]
 WARM = (sys.executable, "-Xwarm")
 """For `[*WARM, "-c", program]`. Python itself ignores this option."""
 OURS = ("redbroker", "examples", "tests")
-NOT_FOR_FORKS = ("executable", "preexec_fn", "pass_fds", "shell", "gids", "uid")
+NOT_FOR_FORKS = ("executable", "preexec_fn", "pass_fds", "shell", "extra_groups", "user", "umask")
 PR_SET_CHILD_SUBREAPER = 36
-
-execute_child = subprocess.Popen._execute_child
+SEND_STREAMS = "import socket, sys; socket.send_fds(socket.socket(fileno=int(sys.argv[1])), [b'.'], [0, 1, 2])"
+"""A program that sends its standard streams through a socket, and ends."""
+PLAIN_POPEN = subprocess.Popen
 
 
 def surroundings(environment: Any) -> tuple[object, ...]:
@@ -44,7 +45,6 @@ class Forks:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._otherwise = subprocess.Popen._execute_child
         self.surroundings = surroundings(os.environ)
         self._environment = dict(os.environ)
         self._lock = threading.Lock()
@@ -84,32 +84,63 @@ class Forks:
             self._requests.close()
             self._server.communicate()
 
-    def execute_child(self, process: Any, *arguments: Any) -> None:
-        """Replaces the method of `Popen` that starts the process."""
-        given = inspect.signature(execute_child).bind(process, *arguments).arguments
-        words = given["args"] if isinstance(given["args"], list | tuple) else []
-        words = list(map(os.fsdecode, words))
-        folder = Path(given["cwd"] or ".").resolve()
-        environment = dict(os.environ if given["env"] is None else given["env"])
-        ends = [given[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
-        streams = [number if end == -1 else end for number, end in enumerate((ends[0], ends[3], ends[5]))]
+    def build_request(self, command: Any, options: dict[str, Any]) -> dict[str, Any] | None:
+        """Return the request for a fork with these arguments of `Popen`, or None if they need a new process."""
+        words = list(map(os.fsdecode, command)) if isinstance(command, list | tuple) else []
         is_ours = words[:2] == [sys.executable, "-m"] and words[2].partition(".")[0] in OURS
+        if not is_ours and tuple(words[:2]) != WARM:
+            return None
+        folder = Path(options.get("cwd") or ".").resolve()
+        environment = dict(os.environ if options.get("env") is None else options["env"])
         if (
-            not (is_ours or tuple(words[:2]) == WARM)
-            or any(given[name] for name in NOT_FOR_FORKS)
-            or any(map(os.isatty, streams))
+            any(options.get(name) for name in NOT_FOR_FORKS)
+            or has_terminal(options)
             or (folder / "redbroker").resolve() != (self._folder / "redbroker").resolve()  # another version
             or surroundings(environment) != self.surroundings
         ):
-            return self._otherwise(process, *arguments)
-        request = {name: given[name] for name in ("gid", "start_new_session", "process_group")} | {
-            "words": words[1 if is_ours else 2 :],
+            return None
+        return {
+            "words": words[1:] if is_ours else words[2:],
             "environment": {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()},
             "folder": str(folder),
+            **{name: options.get(name) for name in ("group", "start_new_session", "process_group")},
         }
-        process.pid = self.fork(request, streams)
-        process._child_created = True
-        return process._close_pipe_fds(*ends)
+
+
+def has_terminal(options: dict[str, Any]) -> bool:
+    """Return whether a process with these options of `Popen` has a terminal as one of its standard streams."""
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        stream = number if options.get(name) is None else options[name]
+        if os.isatty(stream if isinstance(stream, int) else stream.fileno()):
+            return True
+    return False
+
+
+def build_forking_popen(forks: Forks) -> type[subprocess.Popen[Any]]:
+    """Return a subclass of `subprocess.Popen` whose process is a fork, if the command allows that."""
+
+    class ForkingPopen(subprocess.Popen):
+        def __init__(self, args: Any, **options: Any) -> None:
+            """Let `Popen` create its pipes for a tiny program, and then put a fork with those pipes in its place."""
+            request = forks.build_request(args, options)
+            if request is None:
+                super().__init__(args, **options)
+                return
+            receiver, sender = socket.socketpair()
+            with receiver:
+                with sender:
+                    command = [sys.executable, "-I", "-S", "-c", SEND_STREAMS, str(sender.fileno())]
+                    super().__init__(command, **options | {"pass_fds": [sender.fileno()]})
+                _, streams, _, _ = socket.recv_fds(receiver, 1, 3)
+            os.waitpid(self.pid, 0)
+            try:
+                self.pid = forks.fork(request, streams)
+            finally:
+                for stream in streams:
+                    os.close(stream)
+            self.args = args
+
+    return ForkingPopen
 
 
 @contextlib.contextmanager
@@ -119,7 +150,7 @@ def forking(folder: Path, *, at_once: bool = False) -> Iterator[None]:
         if sys.platform == "linux":
             if at_once:
                 server.start()
-            patch.setattr(subprocess.Popen, "_execute_child", lambda *arguments: server.execute_child(*arguments))
+            patch.setattr(subprocess, "Popen", build_forking_popen(server))
         yield
 
 
@@ -133,4 +164,4 @@ def forks(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture
 def new_python(monkeypatch: pytest.MonkeyPatch) -> None:
     """The programs of this test are no forks, and import everything themselves."""
-    monkeypatch.setattr(subprocess.Popen, "_execute_child", execute_child)
+    monkeypatch.setattr(subprocess, "Popen", PLAIN_POPEN)

@@ -1,5 +1,6 @@
 """A program that tests start as a fork behaves like a new process."""
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -17,7 +18,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 IS_FORK = "import sys; print('redbroker.engine' in sys.modules)"
 SHOWS = """
 import atexit, os, sys
-import redbroker  # as a fork has done: in `make coverage`, this opens a file
 atexit.register(print, "ended")
 print(__name__, sys.argv, os.getppid(), os.getsid(0) == os.getpid(), os.getcwd(), os.environ.get("GIVEN"), input())
 print(len(os.listdir("/proc/self/fd")), file=sys.stderr)
@@ -44,6 +44,12 @@ def test_a_fork_can_be_killed() -> None:
     with subprocess.Popen([*WARM, "-c", "input()"], stdin=PIPE) as process:
         process.kill()
         assert process.wait() == -signal.SIGKILL
+
+
+async def test_asyncio_waits_for_a_fork() -> None:
+    process = await asyncio.create_subprocess_exec(*WARM, "-c", f"{IS_FORK}; sys.exit(7)", stdout=PIPE)
+    assert await process.communicate() == (b"True\n", None)
+    assert process.returncode == 7
 
 
 def test_a_fork_has_the_network_of_the_test() -> None:
