@@ -20,12 +20,20 @@ from typing import Literal
 
 from tests.support.s3 import S3Server
 
-Fault = Literal["away", "silent", "slow", "busy", "cut", "flipped"]
+Fault = Literal["away", "silent", "slow", "busy", "missing", "cut", "flipped"]
 """`away`: connections are reset. `silent`: requests get no answer. `slow`: each 64 KiB take `delay_s`. `busy`: 503.
-`cut`: objects end in the middle. `flipped`: one bit of the objects read is wrong."""
+`missing`: the bucket does not exist. `cut`: objects end in the middle. `flipped`: one bit of the objects
+read is wrong."""
 
 CHUNK = 65536
-BUSY = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
+ERRORS = {
+    "busy": (
+        "503 Slow Down",
+        "<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>",
+    ),
+    "missing": ("404 Not Found", "<Error><Code>NoSuchBucket</Code></Error>"),
+}
+"""The status and the body of the answer for these faults."""
 
 
 class BadBucket:
@@ -84,10 +92,11 @@ class BadBucket:
             elif fault == "silent":
                 while await reader.read(CHUNK):
                     pass
-            elif fault == "busy":
+            elif fault in ERRORS:
                 await _copy(reader, None, _length(head))
-                status = f"HTTP/1.1 503 Slow Down\r\nConnection: close\r\nContent-Length: {len(BUSY)}\r\n\r\n"
-                writer.write(status.encode() + BUSY)
+                status, body = ERRORS[fault]
+                answer = f"HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+                writer.write(answer.encode())
                 await writer.drain()
             else:
                 await self._forward(head, reader, writer, fault)

@@ -157,9 +157,16 @@ async def test_wrong_credentials_are_named_without_showing_them(s3: S3Server, mo
 
 async def test_a_missing_bucket_is_no_missing_object(s3: S3Server) -> None:
     bucket = Bucket("s3://other-records/tier")
-    for call in (bucket.check(), bucket.get("log/1", 0, 1), bucket.delete(["log/1"]), listed(bucket)):
+    for call in (bucket.get("log/1", 0, 1), bucket.delete(["log/1"]), listed(bucket)):
         with pytest.raises(StorageError, match=r"The bucket of s3://other-records/tier does not exist. fix: create it"):
             await call
+
+
+async def test_the_check_names_a_missing_bucket(bad: BadBucket) -> None:
+    """The proxy answers as S3 does, because SeaweedFS creates a bucket to which one writes."""
+    bad.fail("missing")
+    with pytest.raises(StorageError, match=r"The bucket of s3://other-records/tier does not exist. fix: create it"):
+        await Bucket("s3://other-records/tier").check()
 
 
 async def test_an_unreachable_server_is_another_error(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
