@@ -9,5 +9,5 @@
 
 `notifications.py` receives notifications of new records. `discovery.py` finds the masters, and `queries.py` asks a
 single server over a new connection. `replicas.py` and the modules named after it count the replicas. `embedded.py`
-starts a server.
+starts a server, with a program that `server_programs.py` finds.
 """

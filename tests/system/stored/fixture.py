@@ -57,8 +57,6 @@ from tests.system.stored import (
 )
 
 FIXTURES = Path(__file__).parent / "fixtures"
-REWRITTEN_BYTES = 200
-"""A larger base file shows that the server has rewritten its append-only file. Older servers cannot read that."""
 
 
 @contextmanager
@@ -92,8 +90,8 @@ def make(archive: Path) -> None:
         asyncio.run(deadlines.begin(storage, folder))
         with a_quorum() as quorum:
             shutil.copytree(quorum.voters[0].directory, folder / "voter")
-        [base] = (data / "appendonlydir").glob("*.base.rdb")
-        assert base.stat().st_size < REWRITTEN_BYTES
+        [base] = (data / "appendonlydir").glob("*.base.aof")
+        assert base.stat().st_size == 0, "the server has rewritten its file, but tests replay only the later commands"
         with tarfile.open(archive, "w:xz") as packed:
             for part in folder.iterdir():
                 packed.add(part, part.name)

@@ -39,10 +39,12 @@ class Environment:
 
     def __init__(self, python: str, folder: Path) -> None:
         self.folder = folder
+        self.path = os.environ["PATH"]
         subprocess.run([UV, "venv", "--quiet", "--seed", "--python", python, folder / "venv"], check=True)
 
     def run(self, program: str, *words: str, fails: bool = False) -> str:
         own = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "REDBROKER_"))}
+        own["PATH"] = self.path
         command = [self.folder / "venv/bin" / program, *words]
         done = subprocess.run(command, cwd=self.folder, env=own, capture_output=True, text=True, timeout=900)
         assert bool(done.returncode) == fails, f"{command}\n{done.stdout}{done.stderr}"
@@ -69,6 +71,7 @@ class Environment:
 
 def check_extras(service: Environment, wheel: str) -> None:
     """Each missing part names its command. With the extras, the parts work."""
+    service.path = str(service.folder / "venv/bin")  # as on a machine without Redis and Valkey
     assert "Traceback" not in service.lacks(".", "redbroker", "worker")
     service.lacks('"./sdk[test]"', "python", SERVICE, "test")
     service.lacks('"./sdk[embedded]"', "python", SERVICE, "embedded:data")
@@ -80,6 +83,7 @@ def check_extras(service: Environment, wheel: str) -> None:
     service.serves("test")
     service.serves("embedded:data")
     service.run("pytest", "test_service.py")
+    service.path = os.environ["PATH"]
 
 
 def check_version(service: Environment) -> None:
