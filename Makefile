@@ -76,8 +76,11 @@ simulate: .venv/.test ## test with faults on virtual time; SEED=7 RUNS=1: repeat
 test-random-streams: .venv/.test ## compare drawn stream applications with their queries; SEED=2000-2999: other seeds
 	@$(PY) -m tests.features.streams.results --shrink --seeds $(or $(SEED),1000-1374) --modes single,backlog,live,faults $(ARGS)
 
-coverage: .venv/.test ## run the quick and the slow tests, and list the statements that none of them runs
-	@$(PY) -m tests.runs.coverage $(PARALLEL) $(ARGS)
+coverage: .venv/.test .venv/.coverage ## run the quick and the slow tests, and list the statements that none of them runs
+	@rm -rf build/coverage
+	-@$(PY) -m coverage run -m pytest $(PARALLEL) $(ARGS)
+	@$(PY) -m coverage combine --quiet
+	@$(PY) -m coverage report
 
 ##@ To test with other clients, versions and installations
 
@@ -143,6 +146,6 @@ clean: ## remove the environment and all build results
 	@touch $@
 
 # One file per dependency group, so that `make demo` does not install mypy.
-.venv/.demo .venv/.test .venv/.check .venv/.bench .venv/.docs: .venv/.%: pyproject.toml uv.lock hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
+.venv/.demo .venv/.test .venv/.check .venv/.bench .venv/.coverage .venv/.docs: .venv/.%: pyproject.toml uv.lock hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
 	@sh .ci/venv $*
 	@touch $@

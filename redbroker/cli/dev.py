@@ -1,4 +1,4 @@
-"""`redbroker dev`: a worker with an embedded Valkey server, whose data is kept between runs.
+"""`redbroker dev`: a worker with an embedded server, whose data is kept between runs.
 
 With `--copies 3`, it is a whole cluster: three servers, and voters that select the master. One can kill servers and
 watch how the others continue.
