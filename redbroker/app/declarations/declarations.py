@@ -89,8 +89,8 @@ class Declarations:
                 )
         for other in self.subscriptions:
             if other.topic == topic:
-                other.other_groups.append(group)
-                subscription.other_groups.append(other.group)
+                other.add_other_group(group)
+                subscription.add_other_group(other.group)
         self.subscriptions.append(subscription)
 
     def check_not_running(self, addition: str, fix: str) -> None:

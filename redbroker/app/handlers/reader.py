@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Mapping
 
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
 from redbroker.app.handlers.commit.done_notes import DoneNotes
+from redbroker.app.handlers.commit.resent_events import ResentEvents
 from redbroker.app.handlers.commit.reset_limits import ResetLimits
-from redbroker.app.handlers.commit.skipped_events import SkippedEvents
 from redbroker.app.handlers.due_times import DueTimes
 from redbroker.app.handlers.order.backlog import NO_OFFSET, Key
 from redbroker.app.handlers.order.executor import Executor
@@ -49,7 +49,7 @@ class RecordReader:
         loader: RecordLoader,
         commits: SubscriptionCommits,
         done_notes: DoneNotes,
-        skipped_events: SkippedEvents,
+        resent_events: ResentEvents,
         reset_limits: ResetLimits,
         buffer: ResultBuffer | None,
     ) -> None:
@@ -63,7 +63,7 @@ class RecordReader:
         self._loader = loader
         self._commits = commits
         self._done_notes = done_notes
-        self._skipped_events = skipped_events
+        self._resent_events = resent_events
         self._reset_limits = reset_limits
         self._buffer = buffer
         self._due_times = DueTimes(consumer, subscription.options["retry"], clock)
@@ -215,7 +215,7 @@ class RecordReader:
             if partition in self._dropped_partitions:
                 return
         if record.topic != self._subscription.topic.name:
-            record = await self._skipped_events.screen(record)
+            record = await self._resent_events.screen(record)
             if partition in self._dropped_partitions:
                 return
         if partition not in self._executor.partitions:

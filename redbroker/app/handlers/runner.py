@@ -30,6 +30,7 @@ from redbroker.app.handlers.call.requested_records import RequestedRecords
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
 from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.commit.finished_retries import FinishedRetries
+from redbroker.app.handlers.commit.resent_events import ResentEvents
 from redbroker.app.handlers.commit.reset_limits import ResetLimits
 from redbroker.app.handlers.commit.skipped_events import SkippedEvents
 from redbroker.app.handlers.committer import Committer
@@ -418,7 +419,7 @@ class SubscriptionRunner(Runner):
             functions=self._functions,
             chain=self._chain,
             failed_attempts=failed_attempts,
-            skipped_events=self._skipped_events,
+            ledgers=self._skipped_events.ledgers,
         )
         parts = CallParts(
             subscription=subscription,
@@ -452,7 +453,7 @@ class SubscriptionRunner(Runner):
             loader=self._loader,
             commits=self.commits,
             done_notes=self._done_notes,
-            skipped_events=self._skipped_events,
+            resent_events=ResentEvents(self._engine, self.subscription, self._skipped_events.ledgers),
             reset_limits=self._reset_limits,
             buffer=self.buffer,
         )

@@ -76,7 +76,7 @@ class Subscription:
         self.topic = topic
         self.group = group
         self.earlier_groups: list[str] = []
-        """The names of the group before its renames, for inboxes. The runner loads them at its start."""
+        """The names of the group before its renames, for inboxes. See `set_earlier_groups`."""
         self.reserved_group: str | None = None
         """The former name, while it may continue after a rollback. An inbox then records events for it, too."""
         self.other_groups: list[str] = []
@@ -98,7 +98,20 @@ class Subscription:
         self._check_inbox()
         self._check_settings()
 
+    def set_earlier_groups(self, names: list[str], *, is_former_reserved: bool) -> None:
+        """Store what a run has found out at its start: the group's earlier names, and whether `formerly` is reserved.
+
+        An inbox reads them here, because it knows the declarations of the app, and not its runners.
+        """
+        self.earlier_groups = names
+        self.reserved_group = self.formerly if is_former_reserved else None
+
+    def add_other_group(self, group: str) -> None:
+        """Note that the app reads the topic with this group, too. So that name is no earlier one of this group."""
+        self.other_groups.append(group)
+
     def _check_undecodable(self) -> None:
+        """Raise if `undecodable` is no known policy, or needs a dead-letter topic that is missing."""
         undecodable = self.options["undecodable"]
         if undecodable not in (None, "raise", "skip", "dead-letter"):
             raise ValueError(f"undecodable = {undecodable!r} is wrong: raise, skip or dead-letter.")
@@ -149,6 +162,7 @@ class Subscription:
         return batch_size
 
     def _check_retry_and_dlq(self) -> None:
+        """Raise if `retry` does not fit the other options, or if `dlq` is the topic itself."""
         retry = self.options["retry"]
         if not isinstance(retry, Retry):
             raise TypeError(f"retry = {retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
@@ -269,7 +283,10 @@ class Subscription:
 
     @property
     def has_dependent_keys(self) -> bool:
-        """Whether an event may need an earlier one with another key: no option of the event group says otherwise."""
+        """Whether an event may need an earlier one with another key.
+
+        That is assumed in an `EventGroup`, unless `parallel_by_key` or `keep_order` lets keys overtake each other.
+        """
         has_independent_keys = self.options["parallel_by_key"] > 1 or self.options["retry"].keep_order
         return isinstance(self.handler, EventGroup) and not has_independent_keys
 

@@ -1,6 +1,7 @@
 """Decodes a record for its handler, and deals with those that cannot be decoded, or whose type has no handler."""
 
 import logging
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -8,13 +9,14 @@ from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.handler import Handler
 from redbroker.app.handlers.call.failed_attempts import FailedAttempts, FailedRecord
 from redbroker.app.handlers.call.handler_functions import HandlerFunctions, decode_with_type
-from redbroker.app.handlers.commit.skipped_events import SkippedEvents
+from redbroker.app.handlers.commit.partition_ledger import PartitionLedger
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.order.partition_work import NotDone
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.values.value_types import format_type
 from redbroker.base.command_lines import format_command
 from redbroker.base.folded_log import Reminders
+from redbroker.base.types import TopicPartition
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.failure_headers import (
     find_earlier_attempts,
@@ -31,7 +33,7 @@ LOGGED_TYPES_MAX = 100
 
 
 class RecordDecoder:
-    """Decodes the records of one subscription."""
+    """Decodes the records of one subscription. It notes skipped ones in the `ledgers`, which become part of commits."""
 
     def __init__(
         self,
@@ -40,13 +42,13 @@ class RecordDecoder:
         functions: HandlerFunctions,
         chain: Chain,
         failed_attempts: FailedAttempts,
-        skipped_events: SkippedEvents,
+        ledgers: Mapping[TopicPartition, PartitionLedger],
     ) -> None:
         self._subscription = subscription
         self._handlers = functions.by_type
         self._chain = chain
         self._failed_attempts = failed_attempts
-        self._skipped_events = skipped_events
+        self._ledgers = ledgers
         self._logged_types: set[str] = set()
         self._reminders = Reminders(log)
 
@@ -96,7 +98,8 @@ class RecordDecoder:
             await self._failed_attempts.send_to_dlq(record, error)
         else:
             self._chain.counts.skipped += 1
-            self._skipped_events.note_undecodable(record)
+            if ledger := self._ledgers.get(TopicPartition(record.topic, record.partition)):
+                ledger.note_undecodable()
             name = self._failed_attempts.format_origin(record)
             exc_info = self._chain.tracebacks.share(error, name)
             log.error("%s cannot be decoded and is skipped: %s", name, error, exc_info=exc_info)
@@ -112,8 +115,9 @@ class RecordDecoder:
         type_name = subscription.handler._types.read_stored_name(event_type, record)
         is_undeclared = isinstance(event_type, str)
         is_retry = record.topic != subscription.topic.name
-        if not is_retry:  # commits note only the events of the topic itself
-            self._skipped_events.note(record, type_name)
+        ledger = self._ledgers.get(TopicPartition(record.topic, record.partition))
+        if ledger is not None and not is_retry:  # commits note only the events of the topic itself
+            ledger.note_skip(record.offset, type_name)
         if len(self._logged_types) < LOGGED_TYPES_MAX:
             self._logged_types.add(type_name)
         if type_name not in self._logged_types:

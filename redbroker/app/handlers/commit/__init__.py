@@ -5,7 +5,8 @@ fast_recovery.py      which records share one commit after a member has died
 done_notes.py         keeps the notes of what is done beyond the offset
 own_note.py           describes what is done in a partition; inherited_note.py follows the previous owner's note
 journal_writer.py     stores a note that is too long for the metadata
-skipped_events.py     notes the events that have no handler
+skipped_events.py     notes the events that have no handler; partition_ledger.py keeps those of one partition
+resent_events.py      which copies of such events the handler gets when they are resent
 reset_limits.py       notes how far `auto_offset_reset` applies
 finished_retries.py   deletes the records of retry topics that are done
 """

@@ -38,9 +38,12 @@ class ResetLimits:
         self._topic_name = topic_name
         self._is_held = is_held
         self._topic_id: UUID | None = None
-        self._partition_count = 0  # as in `ResetLimit`; 0 without a limit
+        self._partition_count = 0
+        """How many partitions the topic had when the group began. It stays 0 if a reset would skip no records."""
         self._held_ends: dict[TopicPartition, int] = {}
-        self._advanced: set[TopicPartition] = set()  # this member's commits of these have a limit
+        """The end offset that each partition had when a waiting record last held its commit."""
+        self._advanced: set[TopicPartition] = set()
+        """The partitions whose commits by this member have a limit."""
 
     def note_assigned(self, partitions: Iterable[TopicPartition]) -> None:
         """Forget what was known of these partitions. At first, and in a recreated topic, count its partitions."""
@@ -74,6 +77,7 @@ class ResetLimits:
         return commit is not None and commit.offset >= 0 and _parse_limit(commit.metadata) is None
 
     def _applies_to(self, partition: TopicPartition) -> bool:
+        """Return whether a partition's commits need a limit: it is of the topic itself, and a reset skips records."""
         return self._partition_count > 0 and partition.topic == self._topic_name
 
     # --- what the fetcher asks -----------------------------------------------------------------------------------

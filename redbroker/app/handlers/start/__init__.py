@@ -1,7 +1,10 @@
 """What a subscription checks and does about its group before it reads.
 
 group_start.py        runs the steps below, except the last one
-former_name.py        `formerly=`: takes over the work of the group's old name
+former_name.py        `formerly=`: waits until the work of the group's old name is taken over
+rollback.py           takes the work back when the old name is deployed again
+takeover.py           moves the offsets and the waiting retries, for both
+reservation.py        keeps the other name from reading the topic meanwhile
 new_group.py          says how many old records a new group is about to handle
 forgotten_rename.py   notices that the same handler has read the topic under another name
 renamed_group.py      notices that an operator has renamed the group

@@ -31,22 +31,23 @@ async def check_for_rename(engine: ClientEngine, subscription: Subscription, lab
     """
     group = subscription.group
     topic = subscription.topic.name
-    if is_generated(group, pid=os.getpid()):
+    if is_generated(group, pid=os.getpid()):  # each process has a new group on purpose
         return
     request = ReportRequest(group, options={"topic": topic, "service": label.service, "handler": label.handler})
-    namesakes = await load_names(engine, catalog.GROUP_NAMESAKES, load_namesakes, request)
-    namesakes = [name for name in namesakes if name not in subscription.other_groups]
+    # The groups under which the same handler of the same service has read the topic.
+    old_names = await load_names(engine, catalog.GROUP_NAMESAKES, load_namesakes, request)
+    old_names = [name for name in old_names if name not in subscription.other_groups]
     if subscription.options["inbox"] is None:  # with an inbox, each event is for one process only
-        namesakes = [name for name in namesakes if not are_instances(name, group, host=socket.gethostname())]
-    if namesakes and subscription.formerly is not None:
+        old_names = [name for name in old_names if not are_instances(name, group, host=socket.gethostname())]
+    if old_names and subscription.formerly is not None:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
             f"formerly = {subscription.formerly!r} is wrong: that group has no offsets in {topic}. The handler"
             f" {label.handler} of the service {label.service} has read this topic as the group"
-            f" {' and '.join(map(repr, namesakes))}. Fix: write formerly={namesakes[0]!r}, or remove formerly if"
+            f" {' and '.join(map(repr, old_names))}. Fix: write formerly={old_names[0]!r}, or remove formerly if"
             f" {group!r} is meant as a new group.",
         )
-    if namesakes:
+    if old_names:
         log.warning(
             "Group %r is new in %s, but the handler %s of the service %s has read this topic as the group %s. The new"
             " group does not continue there: it can handle the same records again, also with an inbox. If this is a"
@@ -56,8 +57,8 @@ async def check_for_rename(engine: ClientEngine, subscription: Subscription, lab
             topic,
             label.handler,
             label.service,
-            " and ".join(map(repr, namesakes)),
-            repr(namesakes[0]) if len(namesakes) == 1 else '"ITS_LAST_NAME"',
+            " and ".join(map(repr, old_names)),
+            repr(old_names[0]) if len(old_names) == 1 else '"ITS_LAST_NAME"',
         )
 
 
@@ -71,7 +72,7 @@ def is_generated(group: str, *, pid: int) -> bool:
 def are_instances(other: str, own: str, *, host: str) -> bool:
     """Return whether two names seem to be those of two processes: they differ in a number, or in the host."""
     short_host = host.partition(".")[0]
-    before, found_host, _ = own.partition(short_host)
-    if found_host and short_host not in other and other.startswith(before):
-        return True
-    return ORDINAL.sub("#", other) == ORDINAL.sub("#", own)
+    prefix, found_host, _ = own.partition(short_host)
+    differs_in_host = bool(found_host) and short_host not in other and other.startswith(prefix)
+    differs_in_number = ORDINAL.sub("#", other) == ORDINAL.sub("#", own)
+    return differs_in_host or differs_in_number

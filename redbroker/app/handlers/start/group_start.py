@@ -1,6 +1,5 @@
 """What a subscription does about the name of its group before it joins: it takes over a former one, or warns."""
 
-import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
@@ -13,14 +12,15 @@ from redbroker.app.calls.shared_name import describe_shared_name
 from redbroker.app.handlers.reports import load_names
 from redbroker.app.handlers.start.forgotten_rename import check_for_rename
 from redbroker.app.handlers.start.new_group import is_group_new, log_old_records
-from redbroker.app.handlers.start.renamed_group import load_other_names, warn_of_kept_retries
+from redbroker.app.handlers.start.renamed_group import HIDDEN_NAME, OtherNames, load_other_names
+from redbroker.app.handlers.start.rollback import Rollback
 from redbroker.base.backoff import Backoff
-from redbroker.base.command_lines import continue_message
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.errors import KafkaError
 from redbroker.base.progress import DueStep
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.start.former_name import FormerName
+    from redbroker.app.handlers.start.takeover import Takeover
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.base.types import TopicPartition
     from redbroker.client.clock import Clock
@@ -34,7 +34,7 @@ RETRY_S_MAX = 1.0
 
 
 class GroupStart:
-    """Prepares one run of a subscription."""
+    """Prepares one run of a subscription. Enter `prepare` first, and run `list_watches` within it."""
 
     def __init__(self, subscription: Subscription, connection: Connection, consumer: Consumer, clock: Clock) -> None:
         self._subscription = subscription
@@ -44,15 +44,63 @@ class GroupStart:
         assert consumer._label is not None
         self._label = consumer._label
         self._clock = clock
-        self._due_step: DueStep | None = None
         self._former_name = None if subscription.formerly is None else self._make_former_name(subscription.formerly)
+        self._rollback = Rollback(subscription, self._make_takeover)
         self._linked_names: list[str] = []
-        self._has_partitions = asyncio.Event()
+        """The names whose work the group takes back, as after a rollback. `prepare` loads them."""
+        self._running_lookup: DueStep | None = None
+        """The step `join` while `prepare` waits for the answer to a lookup, with its last error."""
+
+    @contextlib.asynccontextmanager
+    async def prepare(self) -> AsyncIterator[None]:
+        """Wait until the group may begin, and warn if its name seems wrong. It joins and leaves within the block."""
+        former_name = self._former_name
+        async with contextlib.nullcontext() if former_name is None else former_name.hold():
+            is_reserved = former_name is not None and former_name.reservation.is_held
+            names = await self._repeat_until_answered(self._load_other_names)
+            self._subscription.set_earlier_groups(names.earlier, is_former_reserved=is_reserved)
+            self._linked_names = names.linked
+            self._connection._bookkeeping.add(self._log_if_shared)
+            await self._repeat_until_answered(self._check_if_new)
+            yield
+
+    def list_watches(self) -> list[Coroutine[Any, Any, None]]:
+        """Return the coroutines that run beside the handlers. One raises if the group must stop."""
+        watches = [self._rollback.take_back(name) for name in self._linked_names]
+        if self._former_name is not None:
+            watches.append(self._former_name.reservation.watch())
+        return watches
+
+    def note_assigned(self, partitions: Iterable[TopicPartition]) -> None:
+        """Note that the member has got these partitions. From its first one on, it takes back work of other names."""
+        if any(partition.topic == self._subscription.topic.name for partition in partitions):
+            self._rollback.begin()
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `join` while the group waits for an answer. A wait for its former name is no stall."""
+        if self._former_name is not None and self._former_name.error is not None:
+            return [DueStep("join", partition=None, reason=self._former_name.error)]
+        return [] if self._running_lookup is None else [self._running_lookup]
+
+    def describe_wait(self) -> dict[str, str]:
+        """Return the keys of `health` that say why the group has not begun, or none."""
+        if self._former_name is None or self._former_name.waits_for is None:
+            return {}
+        return {"state": "waiting", "waits_for": self._former_name.waits_for}
+
+    # --- inside --------------------------------------------------------------------------------------------------
 
     def _make_former_name(self, name: str) -> FormerName:
-        from redbroker.app.handlers.start.former_name import FormerName  # it loads the modules of administration
+        """Return the part for the option `formerly`. It is imported only now, as `_make_takeover` explains."""
+        from redbroker.app.handlers.start.former_name import FormerName
 
-        return FormerName(
+        return FormerName(self._make_takeover(name))
+
+    def _make_takeover(self, name: str) -> Takeover:
+        """Return what gives the group the work of another name. Few groups need it, and it loads many modules."""
+        from redbroker.app.handlers.start.takeover import Takeover
+
+        return Takeover(
             self._connection,
             old=name,
             new=self._subscription.group,
@@ -60,37 +108,29 @@ class GroupStart:
             service=self._label.service,
         )
 
-    @contextlib.asynccontextmanager
-    async def prepare(self) -> AsyncIterator[None]:
-        """Wait until the group may begin. It joins and leaves within the block."""
-        subscription = self._subscription
-        former_name = self._former_name
-        async with contextlib.nullcontext() if former_name is None else former_name.hold():
-            is_reserved = former_name is not None and former_name.is_reserved
-            subscription.reserved_group = subscription.formerly if is_reserved else None
-            await self._repeat_until_answered(self._load_other_names)
-            self._connection._bookkeeping.add(self._log_if_shared)
-            await self._repeat_until_answered(self._check_if_new)
-            yield
-
-    async def _repeat_until_answered(self, look_up: Callable[[], Awaitable[None]]) -> None:
-        """Repeat a lookup after each error that passes. Without Redis, the group could not join anyway."""
+    async def _repeat_until_answered[Answer](self, look_up: Callable[[], Awaitable[Answer]]) -> Answer:
+        """Repeat a lookup after each retriable error. Without Redis, the group could not join anyway."""
 
         def should_repeat(error: KafkaError) -> bool:
-            self._due_step = DueStep("join", partition=None, reason=error)
+            self._running_lookup = DueStep("join", partition=None, reason=error)
             return error.retriable
 
-        self._due_step = DueStep("join", partition=None)
-        await Backoff(RETRY_S, RETRY_S_MAX).retry(look_up, should_repeat)
-        self._due_step = None
+        self._running_lookup = DueStep("join", partition=None)
+        answer = await Backoff(RETRY_S, RETRY_S_MAX).retry(look_up, should_repeat)
+        self._running_lookup = None
+        return answer
 
-    async def _load_other_names(self) -> None:
+    async def _load_other_names(self) -> OtherNames:
+        """Return the other names of the group, and log each newer name for whose stop it must wait.
+
+        A name with which this app reads the topic, too, keeps its work, so it is not among the linked ones.
+        """
         subscription = self._subscription
         names = await load_other_names(self._engine, subscription.topic.name, subscription.group, subscription.formerly)
-        subscription.earlier_groups = names.earlier
-        self._linked_names = [name for name in names.linked if name not in subscription.other_groups]
-        for name in set(self._linked_names) - {"", *names.earlier}:
+        linked_names = [name for name in names.linked if name not in subscription.other_groups]
+        for name in set(linked_names) - {HIDDEN_NAME, *names.earlier}:
             log.info("Group %r was renamed to %r, and continues when that group has stopped.", subscription.group, name)
+        return OtherNames(earlier=names.earlier, linked=linked_names)
 
     async def _check_if_new(self) -> None:
         """Say what a group without offsets in the topic is about to do. Raises if its `formerly` is wrong."""
@@ -113,51 +153,3 @@ class GroupStart:
         request = ReportRequest(group)
         if topic in await load_names(self._engine, catalog.GROUP_STREAM_TOPICS, load_stream_topics, request):
             log.error("%s", describe_shared_name(group, topic, "a stream application"))
-
-    def list_watches(self) -> list[Coroutine[Any, Any, None]]:
-        """Return the coroutines that run beside the handlers. One raises if the group must stop."""
-        watches = [self._take_back(name) for name in self._linked_names]
-        if self._former_name is not None:
-            watches.append(self._former_name.watch())
-        return watches
-
-    def note_assigned(self, partitions: Iterable[TopicPartition]) -> None:
-        """Note that the member has got these partitions."""
-        if any(partition.topic == self._subscription.topic.name for partition in partitions):
-            self._has_partitions.set()
-
-    async def _take_back(self, name: str) -> None:
-        """Take over the retries and dead letters of a linked name, as soon as this member reads the topic.
-
-        Until then, that name may run or start. From then on, it waits for this group.
-        """
-        subscription = self._subscription
-        await self._has_partitions.wait()
-        reason = await self._try_to_take_back(name)
-        if reason and name not in subscription.earlier_groups:
-            warn_of_kept_retries(subscription.topic.name, subscription.group, name, reason)
-        await asyncio.Event().wait()  # the end of a watch would stop the subscription
-
-    async def _try_to_take_back(self, name: str) -> str | None:
-        """Take over the work of another name. Return None, or why that is not possible."""
-        if not name:
-            return "this login may not see it"
-        try:
-            has_taken_over = await self._make_former_name(name).take_over_once()
-        except (KafkaError, UsageError) as error:
-            if isinstance(error, KafkaError) and error.code is ErrorCode.INVALID_REQUEST:
-                return "it belongs to another service, or was renamed again"
-            return continue_message(f"they cannot be moved ({error}", ")")
-        return None if has_taken_over else "it still runs, so both groups handle each record"
-
-    def list_due_steps(self) -> list[DueStep]:
-        """Return the step `join` while the group waits for an answer. A wait for its former name is no stall."""
-        if self._former_name is not None and self._former_name.error is not None:
-            return [DueStep("join", partition=None, reason=self._former_name.error)]
-        return [] if self._due_step is None else [self._due_step]
-
-    def describe_wait(self) -> dict[str, str]:
-        """Return the keys of `health` that say why the group has not begun, or none."""
-        if self._former_name is None or self._former_name.waits_for is None:
-            return {}
-        return {"state": "waiting", "waits_for": self._former_name.waits_for}

@@ -37,41 +37,47 @@ async def log_orphaned_retries(engine: ClientEngine, subscriptions: Collection[t
         for problem in await engine.hidden_retries(source, group):
             log.error("Group %r: %s", group, problem)
     topics_by_stem = _group_retry_topics(engine)
-    subscribed_stems: set[str] = set()
+    own_stems: set[str] = set()
     for source, group in subscriptions:
-        subscribed_stems.update(list_retry_stems(source, group))
-    other_stems = topics_by_stem.keys() - subscribed_stems
-    suspect_sources = set()
-    for source, _ in subscriptions:
-        if any(may_be_stem(stem, source) for stem in other_stems):
-            suspect_sources.add(source)
-    if not suspect_sources:
+        own_stems.update(list_retry_stems(source, group))
+    sources = _find_sources({source for source, _ in subscriptions}, stems=topics_by_stem.keys() - own_stems)
+    if not sources:  # the usual case, which needs no further request
         return
     renames = await engine.load_renames()
     for source, group in subscriptions:
         for name in list_linked_names(renames, source, group):  # the group takes over their retries
-            subscribed_stems.update(list_retry_stems(source, name))
-    empty_groups = await engine.groups.list(states=["Empty"])
+            own_stems.update(list_retry_stems(source, name))
     # A group of this service is empty until its members have joined. But it may no longer read one of its topics.
-    group_names = [empty_group.name for empty_group in empty_groups]
+    empty_groups = await engine.groups.list(states=["Empty"])
     own_groups = {group for _, group in subscriptions}
-    for source in sorted(suspect_sources):
-        for group in group_names:
+    for source in sources:
+        for empty_group in empty_groups:
+            group = empty_group.name
             unread_count = 0
-            for stem in list_retry_stems(source, group) - subscribed_stems:
+            for stem in list_retry_stems(source, group) - own_stems:
                 for topic in topics_by_stem.get(stem, ()):
                     unread_count += await _count_unread(engine, group, topic)
             if unread_count:
-                log.log(
-                    logging.WARNING if group in own_groups else logging.INFO,
-                    "Group %r has %s of %s, and no member reads that topic. If the group was renamed, no service"
-                    " handles its retries. Fix: add formerly=%r beside its new name, or move them with `%s`.",
-                    group,
-                    format_count(unread_count, "waiting retry record"),
-                    source,
-                    group,
-                    format_command("group rename", group, "NEW_NAME", options=["--retries-only"]),
-                )
+                _log_unread(source, group, unread_count, is_own=group in own_groups)
+
+
+def _find_sources(topics: Collection[str], stems: Collection[str]) -> list[str]:
+    """Return those of the `topics` to which a retry topic may belong whose name is one of `stems` and `.retry-N`."""
+    return [topic for topic in sorted(topics) if any(may_be_stem(stem, topic) for stem in stems)]
+
+
+def _log_unread(source: str, group: str, unread_count: int, *, is_own: bool) -> None:
+    """Log that nobody reads a group's retries of the topic `source`. For a group of this service, it is a warning."""
+    log.log(
+        logging.WARNING if is_own else logging.INFO,
+        "Group %r has %s of %s, and no member reads that topic. If the group was renamed, no service"
+        " handles its retries. Fix: add formerly=%r beside its new name, or move them with `%s`.",
+        group,
+        format_count(unread_count, "waiting retry record"),
+        source,
+        group,
+        format_command("group rename", group, "NEW_NAME", options=["--retries-only"]),
+    )
 
 
 def _group_retry_topics(engine: ClientEngine) -> dict[str, list[Topic]]:

@@ -13,6 +13,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+HIDDEN_NAME = ""
+"""What a worker answers in place of the name of a group that this login may not see."""
+
 
 class OtherNames(NamedTuple):
     """The other names of a group in one topic."""
@@ -42,19 +45,20 @@ async def load_other_names(engine: ClientEngine, topic: str, group: str, formerl
             error,
         )
         return OtherNames(earlier=declared_names, linked=[])
-    for rename in renames:
-        is_own = (rename["old"], rename["topic"]) == (group, topic)
-        if is_own and not rename.get("in_code") and rename["new"] not in (group, formerly):
+    topic_renames = [rename for rename in renames if rename["topic"] == topic]
+    for rename in topic_renames:
+        was_renamed_by_command = rename["old"] == group and not rename.get("in_code")
+        if was_renamed_by_command and rename["new"] not in (group, formerly):
             _warn_of_old_name(rename)
-    names = [rename["old"] for rename in renames if (rename["new"], rename["topic"]) == (group, topic)]
+    stored_names = [rename["old"] for rename in topic_renames if rename["new"] == group]
     return OtherNames(
-        earlier=[name for name in dict.fromkeys([*declared_names, *names]) if name != group],
+        earlier=[name for name in dict.fromkeys([*declared_names, *stored_names]) if name != group],
         linked=[name for name in list_linked_names(renames, topic, group) if name != formerly],
     )
 
 
 def list_linked_names(renames: Iterable[Rename], topic: str, group: str) -> list[str]:
-    """Return the names that `formerly=` has linked to a group in a topic. A hidden name is empty.
+    """Return the names that `formerly=` has linked to a group in a topic. One may be `HIDDEN_NAME`.
 
     A rollback first reverses the link, and then moves the retries. It may be interrupted, so both directions count.
     """
@@ -65,20 +69,8 @@ def list_linked_names(renames: Iterable[Rename], topic: str, group: str) -> list
     return sorted(names - {group})
 
 
-def warn_of_kept_retries(topic: str, group: str, new_name: str, reason: str) -> None:
-    """Log that a group with an old name cannot take back the work of its new name."""
-    log.warning(
-        "Group %r was renamed to %s, and reads %s again. That group keeps its waiting retries, because %s. If this is"
-        " a rollback, stop that group, and move them: `%s`.",
-        group,
-        repr(new_name) if new_name else "another group",
-        topic,
-        reason,
-        format_command("group rename", new_name or "NEW_NAME", group, options=["--retries-only"]),
-    )
-
-
 def _warn_of_old_name(rename: Rename) -> None:
+    """Log that a service has started with a name that `redbroker group rename` has replaced."""
     group = rename["old"]
     new_name = rename["new"]
     log.warning(

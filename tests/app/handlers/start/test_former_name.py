@@ -17,7 +17,7 @@ from redbroker.admin.groups import delete_groups
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.renaming import retry_mover
 from redbroker.admin.renaming.succession import RESERVED_MS
-from redbroker.app.handlers.start import former_name
+from redbroker.app.handlers.start import reservation
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import Commit, Offsets
@@ -203,7 +203,7 @@ async def test_a_process_that_ends_halfway_loses_and_repeats_nothing(
 
     with monkeypatch.context() as patch:
         patch.setattr(retry_mover, "CHUNK_SIZE", 2)
-        patch.setattr(former_name, "release_group", lambda engine, succession: stay_reserved(succession))
+        patch.setattr(reservation, "release_group", lambda engine, succession: stay_reserved(succession))
         for owner, name in ((Offsets, "move"), (Offsets, "commit"), (Renames, "store_link"), (Producer, "send")):
             patch.setattr(owner, name, end_at_times(getattr(owner, name)))
         for _ in range(3):
@@ -321,7 +321,7 @@ async def test_the_option_can_stay(
         async with service.build("new", "old"):
             await until(lambda: service.attempts == {0: [1, 1], 1: [1, 1]})  # the reset is not undone
             monkeypatch.setattr("redbroker.admin.renaming.succession.RESERVED_MS", RESERVED_MS // 1_000_000)
-            await asyncio.sleep(2 * former_name.RENEW_S)
+            await asyncio.sleep(2 * reservation.RENEW_S)
             await delete_groups(OverRedis(engine, ADMIN_EXTENSIONS), ["old"])
         await service.run_once("new", "old")
     assert await load_new_names(valkey.url) == {"old": "new"}
@@ -359,7 +359,7 @@ async def test_the_option_repairs_a_rename_without_it(valkey: Server, caplog: py
 
 @pytest.mark.virtual_time
 async def test_a_process_that_has_lost_its_reservation_stops(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(former_name, "RENEW_S", 100)  # as if the process were frozen
+    monkeypatch.setattr(reservation, "RENEW_S", 100)  # as if the process were frozen
     service = Service(valkey.url)
     await service.run_once("old")
     async with service.build("new", "old") as new:

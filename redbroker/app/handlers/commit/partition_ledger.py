@@ -1,0 +1,137 @@
+"""Keeps the `Ledger` of one owned partition: the end of its commits' metadata, which says which events were skipped.
+
+`engine/rules/skipped_events.py` explains what is stored. An event enters the ledger only when the offset to commit has
+passed its record. So if the process is killed, the next member neither misses an event nor counts it again.
+"""
+
+import secrets
+import time
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.engine.rules.skipped_events import (
+    FEW_CHARACTERS_MAX,
+    Cursor,
+    Ledger,
+    ResetLimit,
+    SkippedRange,
+)
+
+if TYPE_CHECKING:
+    pass
+
+
+class TakenCopy(NamedTuple):
+    """A resent event at `offset` of a retry topic. After it, the group has got the range `range_id` up to `cursor`."""
+
+    offset: int
+    range_id: str
+    cursor: Cursor
+
+
+class PartitionLedger:
+    """The ledger of a partition, and what will enter it when the offset to commit advances.
+
+    characters_max  the room for the ranges of skipped events
+    found_by        how the type of an event is recognised, for `SkippedRange.found_by`
+    is_declared     returns whether the topic declares the type with this name
+    """
+
+    def __init__(
+        self, ledger: Ledger, *, characters_max: int, found_by: str, is_declared: Callable[[str], bool]
+    ) -> None:
+        ledger.shrink(characters_max)
+        self._ledger = ledger
+        self._characters_max = characters_max
+        self._found_by = found_by
+        self._is_declared = is_declared
+        self.encoded = ledger.encode()
+        """The ledger as it stands in the metadata."""
+        self.skips: list[tuple[int, str]] = []
+        """The offset and the type of each skipped event that is not in the ledger yet, by ascending offset."""
+        self.first_skips: dict[str, int] = {}
+        """The first offset of each type in `skips`."""
+        self._undecodable_count = 0
+        self._taken_copies: deque[TakenCopy] = deque()
+        """The resent events that the handler has got, and that are not in the ledger yet."""
+        self.cursors: dict[str, Cursor | None] = {}
+        """For each range of which a copy has arrived: its cursor after the taken copies; None if none can be taken."""
+
+    @property
+    def reset_limit(self) -> ResetLimit | None:
+        """What the ledger says that `auto_offset_reset` must not skip."""
+        return self._ledger.reset_limit
+
+    def note_skip(self, offset: int, type_name: str) -> None:
+        """Note that the event at `offset` is skipped, because its type has no handler."""
+        insort(self.skips, (offset, type_name))  # handlers that run in parallel finish in any order
+        self.first_skips[type_name] = min(offset, self.first_skips.get(type_name, offset))
+
+    def note_undecodable(self) -> None:
+        """Count a record that is skipped because it cannot be decoded."""
+        self._undecodable_count += 1
+
+    def advance(self, offset: int, reset_limit: ResetLimit | None) -> None:
+        """Put what has happened before `offset` into the ledger, with this `reset_limit`, and update `encoded`."""
+        has_events = self._undecodable_count or self.skips or self._taken_copies
+        if not has_events and reset_limit == self._ledger.reset_limit:
+            return
+        self._ledger.reset_limit = reset_limit
+        if self._undecodable_count:  # whatever their offsets are: a note of done records can cover them
+            self._ledger.count_drops("failed", self._undecodable_count, int(time.time() * 1000))
+            self._undecodable_count = 0
+        self._store_skips(offset)
+        while self._taken_copies and self._taken_copies[0].offset < offset:
+            copy = self._taken_copies.popleft()
+            self._ledger.cursors[copy.range_id] = copy.cursor
+        self.encoded = self._ledger.encode()
+
+    def shrink(self, characters_max: int) -> None:
+        """Keep the ranges of skipped events within so many characters from now on."""
+        self._characters_max = characters_max
+        self._ledger.shrink(characters_max)
+        self.encoded = self._ledger.encode()
+
+    def _store_skips(self, end_offset: int) -> None:
+        """Move the skipped events before `end_offset` into the ledger. Each extends a range, or begins a new one."""
+        passed_count = bisect_left(self.skips, (end_offset,))
+        if not passed_count:
+            return
+        for offset, type_name in self.skips[:passed_count]:
+            if not self._ledger.extend(type_name, self._found_by, offset):
+                new_range = SkippedRange(
+                    id=secrets.token_urlsafe(6),
+                    type=type_name,
+                    found_by=self._found_by,
+                    start=offset,
+                    end=offset + 1,
+                    skipped_count=1,
+                    is_declared=self._is_declared(type_name),
+                )
+                self._ledger.add(new_range, self._characters_max)
+        del self.skips[:passed_count]
+        self.first_skips = {type_name: offset for offset, type_name in reversed(self.skips)}
+
+    # --- resent events, in the partition of a retry topic --------------------------------------------------------
+
+    def begin_range(self, range_id: str, cursor: Cursor | None) -> None:
+        """Note where the resent events of a range continue. With None, no copy of them can be taken."""
+        self.cursors[range_id] = cursor
+
+    def take_copy(self, copy: TakenCopy) -> None:
+        """Note that the handler gets a resent event. The cursor after it is stored when a commit passes its offset."""
+        self.cursors[copy.range_id] = copy.cursor
+        self._taken_copies.append(copy)
+
+    def keep_cursors(self, range_ids: Collection[str]) -> None:
+        """Forget the cursors of all other ranges, because no commit of the group has these any more."""
+        self._ledger.cursors = {key: cursor for key, cursor in self._ledger.cursors.items() if key in range_ids}
+        self.cursors = {key: cursor for key, cursor in self.cursors.items() if key in range_ids}
+
+    def has_room_for_cursor(self, skipped: SkippedRange) -> bool:
+        """Return whether the metadata can hold one more cursor, also if all that move grow to the end of `skipped`."""
+        largest = Cursor(skipped.end, skipped.skipped_count)
+        all_cursors = self._ledger.cursors | dict.fromkeys([*self.cursors, skipped.id], largest)
+        return len(Ledger(cursors=all_cursors).encode()) <= FEW_CHARACTERS_MAX
