@@ -8,12 +8,13 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker import Connection, Context, Producer, RedBroker, Retry, Sent
+from redbroker import Connection, Context, RedBroker, Retry, Sent
 from redbroker.admin import letter_closers
 from redbroker.admin.dead_letters import letters as dead_letters
 from redbroker.admin.dead_letters import resending, senders
 from redbroker.admin.over_redis import OverRedis
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
+from redbroker.client.producer.producer import Producer as CoreProducer
 from redbroker.engine.log.log import Append, Read, ReadResult
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.command import as_json, command, failure
@@ -272,7 +273,7 @@ def test_a_killed_process_repeats_at_most_one_portion(bury: Any, monkeypatch: py
 
 def test_ctrl_c_repeats_nothing(bury: Any, storage: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     bury(150)
-    send = Producer.send
+    send = CoreProducer.send
 
     async def interrupted() -> None:
         writing = asyncio.Event()
@@ -282,7 +283,7 @@ def test_ctrl_c_repeats_nothing(bury: Any, storage: Server, monkeypatch: pytest.
             await asyncio.sleep(0.1)
             return await send(*args, **record)
 
-        monkeypatch.setattr(Producer, "send", slow)
+        monkeypatch.setattr(CoreProducer, "send", slow)
         async with Connection(storage.unix_url) as connection:
             engine = connection.engine
             topic = engine.topics.all()["dead"]

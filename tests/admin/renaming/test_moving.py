@@ -20,6 +20,7 @@ from redbroker.admin.renaming import retry_mover
 from redbroker.admin.renaming.moving import rename_group
 from redbroker.admin.renaming.plan import plan_rename
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
+from redbroker.client.producer.producer import Producer as CoreProducer
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.interface import require_redis
 from tests.support.repetitions import seeds
@@ -107,7 +108,7 @@ async def rename_despite_kills(url: str, old: str, new: str, random: Random) -> 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(retry_mover, "CHUNK_SIZE", random.choice([1, 2, 1_000]))
         patch.setattr(OverRedis, "move_offsets", process.wrap(OverRedis.move_offsets))
-        patch.setattr(Producer, "send", process.wrap(Producer.send))
+        patch.setattr(CoreProducer, "send", process.wrap(CoreProducer.send))
         async with Connection(url) as connection:
             for _ in range(200):
                 process.is_dead = False

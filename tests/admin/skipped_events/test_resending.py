@@ -22,6 +22,7 @@ from anyio.from_thread import start_blocking_portal
 from redbroker import Avro, JsonSchema, Producer, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli import resend_skipped
+from redbroker.client.producer.producer import Producer as CoreProducer
 from tests.support.console import running_console
 from tests.support.schemas import http_registry, record
 from tests.support.servers import wait_until
@@ -436,7 +437,7 @@ def test_each_event_is_handled_once_whatever_is_deployed_and_resent(
     shop = Shop(teams, f"model{seed}", partitions=2)
     options = [{}, {"exactly_once": True, "dlq": f"model{seed}.dlq"}, {"parallel_by_key": 4}][seed % 3]
     monkeypatch.setattr(resend_skipped, "WAIT_S", 0)
-    real_send = Producer.send
+    real_send = CoreProducer.send
 
     async def send_some(producer: Producer, *arguments: Any, **keywords: Any) -> Any:
         if draw.random() < 0.3:
@@ -453,7 +454,7 @@ def test_each_event_is_handled_once_whatever_is_deployed_and_resent(
         for _ in range(draw.randint(0, 2)):
             with monkeypatch.context() as patch:
                 if draw.random() < 0.5:
-                    patch.setattr(Producer, "send", send_some)
+                    patch.setattr(CoreProducer, "send", send_some)
                 teams.redis("group resend-skipped --yes --type fee --type tip", shop.group)
         if draw.random() < 0.3:
             for _ in range(2):  # as after an interruption
