@@ -20,7 +20,8 @@ import django
 from django.conf import settings
 from django.db import connection, transaction
 from redbroker import RedBroker
-from redbroker.features.outbox.database import Database, Statements
+from redbroker.features.outbox.database import Statements
+from redbroker.features.outbox.libraries import create_database
 
 logging.basicConfig(stream=sys.stdout)
 settings.configure(DATABASES={{"default": {database!r}}})

@@ -6,7 +6,8 @@ outbox.py, inbox.py                   `app.outbox(…)`, and `app.inbox(…)` wi
 handler_transaction.py                runs a handler with `inbox=`; transaction_sends.py stores what it sends
 lock.py, ownership.py, handover.py    which relay may send which rows
 wakeups.py, listener.py, pace.py      when the relay reads
-database.py, dialects.py              SQL through Django or SQLAlchemy
+database.py, dialects.py              SQL. connection.py, connector.py and open_transaction.py say what it needs
+with_django/, with_sqlalchemy/        implement that. libraries.py chooses one, and the other is never imported
 job_rows.py, unsent_jobs.py           rows that are jobs. For them, this feature imports `features/jobs`
 rows.py                               for `redbroker outbox`, whose commands are in `app/commands/outbox`
 """

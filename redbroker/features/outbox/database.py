@@ -4,32 +4,22 @@
 """
 
 import asyncio
-import contextlib
 import functools
 import re
-from collections.abc import Callable
-from importlib import import_module
-from typing import Any, Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Protocol, Self
 
 from redbroker.app.calls.threads import Threads
-from redbroker.features.outbox.dialects import Rows as Rows
-from redbroker.features.outbox.dialects import check_dialect
-from redbroker.features.outbox.own_transactions import call_or_discard, run_with_django, run_with_sqlalchemy
+from redbroker.features.outbox.connection import Rows, SqlConnection
+from redbroker.features.outbox.connector import Connector
+from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
 from redbroker.features.outbox.prechecks import Prechecks
-from redbroker.features.outbox.session_connections import describe_database
 from redbroker.features.outbox.table_schema import TableSchema
 from redbroker.features.outbox.tenant_tables import TenantTables
-from redbroker.features.outbox.user_transactions import (
-    call_in_async_transaction,
-    check_django_transaction,
-    check_sqlalchemy_transaction,
-    listen_to_transactions,
-    unwrap_session,
-)
 
 STATEMENT_S = 30.0
-CLOSE_S = 1.0
-HANGING_MAX = 8
 REFUSAL = re.compile(r"^(?:- host: .*)?(connection to server .* failed: FATAL: .*)", re.MULTILINE)
 """psycopg and psycopg2 give each address of a server its own line, so PostgreSQL's words may not be in the first."""
 
@@ -41,70 +31,100 @@ class AsyncTransaction(Protocol):
     def stream_scalars(self) -> Any: ...
 
 
-class Database:
-    """Runs statements in the transactions of the user's code.
+class Database(ABC):
+    """The database of an outbox or inbox. `libraries.create_database` chooses the subclass for Django or SQLAlchemy.
 
-    `source` is an engine of SQLAlchemy, or the alias of one of Django's databases. The constructor raises TypeError or
-    ValueError if it is neither, or is not supported.
+    `source` is what the user has passed: an engine of SQLAlchemy, or the alias of one of Django's databases.
     """
 
-    def __init__(self, source: Any) -> None:
-        self.source = source
-        self.is_django = isinstance(source, str)
-        _check_source(source)
-        self.schema = TableSchema(source)
-        self.tenant_tables = TenantTables(self.schema)
-        if not self.is_django:
-            listen_to_transactions()
+    is_django = False
+    is_async = False
+    uses_pg8000 = False
 
-    @functools.cached_property
-    def _description(self) -> str:
-        return describe_database(self.source.url)
+    def __init__(self, source: object, schema: TableSchema) -> None:
+        self.source = source
+        self.schema = schema
+        self.tenant_tables = TenantTables(schema)
 
     @property
+    @abstractmethod
     def dialect(self) -> str:
-        """The kind of database, as in `DIALECTS`."""
-        if self.is_django:
-            return str(import_module("django.db").connections[self.source].vendor)
-        return str(self.source.dialect.name)
+        """The kind of database, as in `DIALECTS`. Reading it does not connect."""
 
+    @property
+    def pool_size(self) -> int:
+        """How many connections the pool of an engine keeps open. It is 0 without such a pool."""
+        return 0
+
+    @property
+    @abstractmethod
+    def pool_limit(self) -> int | None:
+        """How many connections the pool can have, or None if there is no limit."""
+
+    @abstractmethod
+    def create_connector(self, *, is_for_relay: bool) -> Connector:
+        """Return what gets the connections for one `Statements`."""
+
+    @abstractmethod
+    async def connect_driver(self, threads: Threads) -> Any:
+        """Connect as the application does, and return the connection of the driver. It belongs to no pool."""
+
+    @abstractmethod
     async def drop_pooled_connections(self) -> None:
-        """Make an engine open new connections. Django closes those of a thread after each failed call anyway."""
-        if hasattr(self.source, "sync_engine"):
-            await self.source.dispose()
-        elif not self.is_django:
-            self.source.dispose()
+        """Make the pool open new connections from now on."""
+
+    def copy_for_other_loop(self) -> Self:
+        """Return a `Database` for use outside of the application's event loop. Only an async one needs a copy."""
+        return self
+
+    @abstractmethod
+    def open_transaction(self, handler_name: str) -> AbstractContextManager[OpenTransaction]:
+        """Open the transaction of a synchronous handler. It commits after the block, or rolls back if that raises."""
+
+    def open_async_transaction(self) -> AbstractAsyncContextManager[OpenAsyncTransaction]:
+        """Open the transaction of an async handler, which ends with the block. Raises TypeError unless `is_async`."""
+        raise TypeError("The database is not async.")
+
+    @abstractmethod
+    def call_in_transaction[T](
+        self, db: Any, function: Callable[[SqlConnection], T], *, strict: bool
+    ) -> T | Awaitable[T]:
+        """Call a function with the synchronous connection of the user's transaction `db`. A session is flushed first.
+
+        Return its result, or an awaitable if `db` is async. Raises if `db` is no transaction of this database. With
+        `strict`, a session must not have two connections to it.
+        """
 
     def run_in_transaction(
         self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any, strict: bool = False
     ) -> Any:
         """Run a statement in the transaction `db`. Return `make_result(rows)`, or an awaitable if `db` is async."""
 
-        def run(connection: Any) -> Any:
+        def run(connection: SqlConnection) -> Any:
             return make_result(self.tenant_tables.execute(connection, sql, arguments))
 
         return self.call_in_transaction(db, run, strict=strict)
 
-    def call_in_transaction(self, db: Any, function: Callable[[Any], Any], *, strict: bool) -> Any:
-        """Call a function with the synchronous connection of the transaction `db`. A session is flushed first.
+    def run_in_test_transaction(self, sql: str, *arguments: Any) -> Rows | None:
+        """Run a statement in the transaction in which the library runs this thread's test. Return None without one."""
+        return None
 
-        Return its result, or an awaitable if `db` is async. Raises if `db` is no transaction of this database. With
-        `strict`, a session must not have two connections to it.
-        """
-        db = unwrap_session(db)
-        if hasattr(db, "run_sync"):  # async: this method is called again, with the synchronous counterpart
-            return call_in_async_transaction(db, functools.partial(self.call_in_transaction, strict=strict), function)
-        if self.is_django:
-            return function(check_django_transaction(db, self.source))
-        return function(check_sqlalchemy_transaction(db, self.source, self._description, strict=strict))
+    def prepare_for_events(self) -> None:  # noqa: B027 - only SQLAlchemy needs it
+        """Set up what `store_event` needs. An outbox calls this when it is declared."""
+
+    def store_event(
+        self, db: Any, insert: Callable[[SqlConnection], str], topic: str, *, strict: bool
+    ) -> str | Awaitable[str]:
+        """Call `insert`, which stores an event for `topic` and returns its id, as `call_in_transaction` does."""
+        return self.call_in_transaction(db, insert, strict=strict)
 
 
 class Statements:
     """Runs statements one at a time, each in a transaction of its own: see `own_transactions`."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, *, is_for_relay: bool = False) -> None:
         self._database = database
-        self._threads = Threads()
+        self._connector = database.create_connector(is_for_relay=is_for_relay)
         self._lock = asyncio.Lock()
         self._prechecks = Prechecks(database.schema)
 
@@ -113,57 +133,24 @@ class Statements:
 
         If the SQL condition `only_if` is false, the statement may be skipped, and has no rows: see `prechecks`.
         """
-        run_on = run_with_django if self._database.is_django else run_with_sqlalchemy
 
-        def run_statement(db: Any) -> Rows:
-            run = functools.partial(run_on, db, self._database.schema, sql, arguments)
+        def run_statement(db: SqlConnection) -> Rows:
+            run = functools.partial(db.run_and_commit, self._database.schema.execute, sql, arguments)
             return run() if only_if is None else self._prechecks.run_if(db, only_if, run)
 
         return await self.call(run_statement)
 
-    async def call[T](self, function: Callable[[Any], T]) -> T:
+    async def call[T](self, function: Callable[[SqlConnection], T]) -> T:
         """Call a function with a synchronous connection, which is discarded if it raises. Return its result."""
         async with self._lock, asyncio.timeout(STATEMENT_S):
             return await self._call(function)
 
     async def close(self) -> None:
-        """Close the connection of Django, if that is used, and end the threads."""
-        if self._database.is_django:
-            with contextlib.suppress(Exception):
-                async with asyncio.timeout(CLOSE_S):
-                    await self._threads.run(self._close_django)
-        self._threads.close()
+        """Give up the connections that are kept between statements, and end the threads."""
+        await self._connector.close()
 
-    async def _call[T](self, function: Callable[[Any], T]) -> T:
-        result: T
-        if hasattr(self._database.source, "sync_engine"):  # an async engine of SQLAlchemy
-            async with self._database.source.connect() as db:
-                result = await db.run_sync(call_or_discard, function)
-        elif self._threads.late_call_count >= HANGING_MAX:
-            raise TimeoutError(f"{HANGING_MAX} earlier statements still wait for the database")
-        else:
-            result = await self._threads.run(self._call_in_thread, function)
-        return result
-
-    def _call_in_thread[T](self, function: Callable[[Any], T]) -> T:
-        source = self._database.source
-        if not self._database.is_django:
-            with source.connect() as db:
-                return call_or_discard(db, function)
-        db = import_module("django.db").connections[source]
-        result = call_or_discard(db, function)
-        if not self._keeps_django_connection(db):
-            self._close_django()
-        return result
-
-    def _keeps_django_connection(self, db: Any) -> bool:
-        """Return whether the thread stays connected between statements. A connection of a pool is needed by others."""
-        return getattr(db, "pool", None) is None
-
-    def _close_django(self) -> None:
-        db = import_module("django.db").connections[self._database.source]
-        if not db.in_atomic_block:  # a test's transaction must stay open
-            db.close()
+    async def _call[T](self, function: Callable[[SqlConnection], T]) -> T:
+        return await self._connector.call(function)
 
 
 def describe_error(error: BaseException) -> str:
@@ -176,16 +163,3 @@ def describe_error(error: BaseException) -> str:
     line = f"{type(error).__name__}: {message}".splitlines()[0].replace("\0", "")[:1_000]
     is_table_missing = re.search(r'no such table|relation "[^"]+" does not exist', line)
     return f"{line}. Fix: add outbox_tables(…) to your models, and migrate" if is_table_missing else line
-
-
-def _check_source(source: Any) -> None:
-    """Raise TypeError or ValueError unless `source` is a supported engine, or can be an alias of Django."""
-    if isinstance(source, str):
-        if "://" in source:
-            raise TypeError("A URL is no database. Fix: pass sqlalchemy.create_engine(url).")
-        return
-    if not hasattr(source, "pool"):
-        raise TypeError(f'A {type(source).__name__} is no database. Fix: pass an engine, or "default" for Django.')
-    check_dialect(source.dialect.name)
-    if type(source.pool).__name__ in ("StaticPool", "SingletonThreadPool"):
-        raise ValueError("This engine has no separate connections. Fix: use SQLite with a file, not in memory.")

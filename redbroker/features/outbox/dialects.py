@@ -11,9 +11,9 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from redbroker.features.outbox.sqlalchemy_internals import is_pg8000_idle
+from redbroker.features.outbox.connection import Rows, SqlConnection
+from redbroker.features.outbox.drivers import read_cursor
 
-Rows = list[Any]
 DIALECTS = {  # the SQL for `NOW_MS`, and for `IN ?`
     "postgresql": ("CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)", "= ANY(?)"),
     "sqlite": ("CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)", "IN (SELECT value FROM json_each(?))"),
@@ -26,58 +26,27 @@ def check_dialect(dialect: str) -> None:
         raise ValueError(f"The outbox and the inbox do not support {dialect}. Fix: use PostgreSQL or SQLite.")
 
 
-def is_of_django(db: Any) -> bool:
-    """Return whether a connection is one of Django, and not of SQLAlchemy."""
-    return hasattr(db, "vendor")
-
-
-def get_dialect(db: Any) -> str:
-    """Return the name of a connection's kind of database, as in `DIALECTS`."""
-    dialect: str = db.vendor if is_of_django(db) else db.dialect.name
-    return dialect
-
-
-def execute(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
+def execute(db: SqlConnection, sql: str, arguments: Sequence[Any] = ()) -> Rows:
     """Run a statement through Django or SQLAlchemy, and return its rows."""
     sql, arguments = _translate_for(db, sql, arguments)
-    if is_of_django(db):
-        with db.cursor() as cursor:
-            cursor.execute(sql, arguments)
-            return _fetch_rows(cursor)
-    result = db.exec_driver_sql(sql, [arguments])
-    return list(result.all()) if result.returns_rows else []
+    return db.fetch_rows(sql, arguments)
 
 
-def execute_insert(db: Any, sql: str, arguments: Sequence[Any]) -> bool:
+def execute_insert(db: SqlConnection, sql: str, arguments: Sequence[Any]) -> bool:
     """Run an INSERT as `execute` does, and return whether it has stored a row. That costs less than RETURNING."""
     sql, arguments = _translate_for(db, sql, arguments)
-    if is_of_django(db):
-        with db.cursor() as cursor:
-            cursor.execute(sql, arguments)
-            return bool(cursor.rowcount)
-    return bool(db.exec_driver_sql(sql, [arguments]).rowcount)
+    return bool(db.change_rows(sql, arguments))
 
 
-def execute_in_driver(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
+def execute_in_driver(db: SqlConnection, sql: str, arguments: Sequence[Any] = ()) -> Rows:
     """Run a statement on a cursor of the driver, and return its rows. Raises the errors of the driver.
 
     Django and SQLAlchemy do not see the statement: they do not count it, and call no hooks of the application.
     """
     sql, arguments = _translate_for(db, sql, arguments)
-    driver_cursor = db.cursor().cursor if is_of_django(db) else db.connection.cursor()
-    with contextlib.closing(driver_cursor) as cursor:
+    with contextlib.closing(db.open_driver_cursor()) as cursor:
         cursor.execute(sql, arguments)
-        return _fetch_rows(cursor)
-
-
-def commit_in_driver(driver: Any) -> None:
-    """Commit the open transaction of a driver's connection, if there is one."""
-    if not type(driver).__module__.startswith("pg8000"):
-        driver.commit()
-    elif not is_pg8000_idle(driver):
-        # Its `commit` takes three round trips. Without a transaction, a pooler passes them to different connections.
-        with contextlib.closing(driver.cursor()) as cursor:
-            cursor.execute("COMMIT")
+        return read_cursor(cursor)
 
 
 def fill_in_arguments(sql: str, arguments: Sequence[int | str]) -> str:
@@ -86,17 +55,11 @@ def fill_in_arguments(sql: str, arguments: Sequence[int | str]) -> str:
     return _translate(sql, "postgresql", "format") % tuple(map(repr, arguments))
 
 
-def _fetch_rows(cursor: Any) -> Rows:
-    return list(cursor.fetchall()) if cursor.description else []
-
-
-def _translate_for(db: Any, sql: str, arguments: Sequence[Any]) -> tuple[str, Sequence[Any]]:
+def _translate_for(db: SqlConnection, sql: str, arguments: Sequence[Any]) -> tuple[str, Sequence[Any]]:
     """Return a statement and its arguments as the driver of this connection takes them."""
-    dialect = get_dialect(db)
-    parameter_style = "format" if is_of_django(db) else db.dialect.paramstyle
-    if dialect == "sqlite":  # it has no arrays
+    if db.dialect == "sqlite":  # it has no arrays
         arguments = tuple(json.dumps(argument) if isinstance(argument, list) else argument for argument in arguments)
-    return _translate(sql, dialect, parameter_style), arguments
+    return _translate(sql, db.dialect, db.parameter_style), arguments
 
 
 @functools.lru_cache(maxsize=1_000)  # a statement can name the schema of any tenant

@@ -11,7 +11,7 @@ Its write lock keeps other transactions away meanwhile.
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.handler import Handler, is_unstarted_work
@@ -19,14 +19,9 @@ from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.sending.app_loop import AROUND_BLOCKING_CALL
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.callables import unwrap_layers
-from redbroker.features.outbox.dialects import execute_insert, is_of_django
-from redbroker.features.outbox.open_transaction import (
-    end_session,
-    get_connection,
-    open_async_transaction,
-    open_transaction,
-)
-from redbroker.features.outbox.session_turns import SessionTurns
+from redbroker.features.outbox.connection import Execute, SqlConnection
+from redbroker.features.outbox.dialects import execute_insert
+from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
 from redbroker.features.outbox.transaction_guard import (
     begin_with_sentinel,
     can_begin_with_sentinel,
@@ -42,14 +37,11 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.features.outbox.database import Database
 
-InsertRow = Callable[[Any, str, Any], bool]
-"""A function like `execute_insert`."""
-
 
 class InboxRows(Protocol):
     """The part of `Inbox` that writes its rows. Here, `db` is always synchronous."""
 
-    def _record_event(self, db: Any, event: Context, *, is_shared: bool, insert_row: InsertRow = ...) -> Any: ...
+    def _record_event(self, db: Any, event: Context, *, is_shared: bool, insert_row: Execute[bool] = ...) -> Any: ...
     def _forget_event(self, db: Any, event: Context) -> None: ...
 
 
@@ -73,7 +65,7 @@ class TransactionalHandler:
         self._database = database
         self._inbox = inbox
         self._to = to
-        self._is_async = hasattr(database.source, "sync_engine")
+        self._is_async = database.is_async
         name = self._handler.name
         if self._is_async and not any(map(inspect.iscoroutinefunction, unwrap_layers(function))):
             raise TypeError(f"The engine of the inbox is async, and {name} is not. Fix: write `async def`.")
@@ -92,30 +84,30 @@ class TransactionalHandler:
 
     def _run_sync(self, value: Any, context: Any) -> object:
         outer_call = CURRENT_CALL.get()
-        with open_transaction(self._database, self._handler.name) as db:
-            if not self._begin(db, context):
+        with self._database.open_transaction(self._handler.name) as transaction:
+            if not self._begin(transaction, context):
                 return SKIPPED
-            with watch_transaction(get_connection(db), self._handler.name):
-                self._call_sync(db, value, context)
-                self._prepare_commit(db, context)
+            with watch_transaction(transaction.connection, self._handler.name):
+                self._call_sync(transaction, value, context)
+                self._prepare_commit(transaction, context)
             _check_not_abandoned(outer_call)
         return None
 
     async def _run_async(self, value: Any, context: Any) -> object:
-        async with open_async_transaction(self._database) as db:
-            if not await db.run_sync(self._begin, context):
+        async with self._database.open_async_transaction() as transaction:
+            if not await transaction.run_sync(lambda: self._begin(transaction.sync, context)):
                 return SKIPPED
-            with watch_transaction(get_connection(db.sync_session), self._handler.name):
-                await self._call_async(db, value, context)
-                await db.run_sync(self._prepare_commit, context)
+            with watch_transaction(transaction.sync.connection, self._handler.name):
+                await self._call_async(transaction, value, context)
+                await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, context))
         return None
 
-    def _begin(self, db: Any, context: Context) -> bool:
-        """Return whether the event is new. If it is, mark the synchronous transaction `db`."""
-        connection = get_connection(db)
+    def _begin(self, transaction: OpenTransaction, context: Context) -> bool:
+        """Return whether the event is new. If it is, set the sentinel of the transaction."""
+        connection = transaction.connection
         has_sentinel = False
 
-        def insert_row(row_connection: Any, sql: str, arguments: Any) -> bool:
+        def insert_row(row_connection: SqlConnection, sql: str, arguments: Sequence[Any]) -> bool:
             nonlocal has_sentinel
             # Without a shared schema, the application chooses the table. It may do so when a cursor is opened.
             has_shared_schema = self._database.schema.load_layout(row_connection).shared_schema is not None
@@ -123,30 +115,29 @@ class TransactionalHandler:
             run = begin_with_sentinel if has_sentinel else execute_insert
             return run(row_connection, sql, arguments)
 
-        if not self._inbox._record_event(db, context, is_shared=True, insert_row=insert_row):
+        if not self._inbox._record_event(transaction.db, context, is_shared=True, insert_row=insert_row):
             if has_sentinel:
                 remove_sentinel(connection)
             return False
         if not sentinel_prevents_commit(connection):
-            self._inbox._forget_event(connection, context)
+            self._inbox._forget_event(connection.unwrapped, context)
         if not has_sentinel:
             set_sentinel(connection)
         return True
 
-    def _prepare_commit(self, db: Any, context: Context) -> None:
-        """Complete the synchronous transaction `db`. Raises if it has failed, or is not the one with the sentinel."""
-        if not is_of_django(db):
-            end_session(db)
-        connection = get_connection(db)
+    def _prepare_commit(self, transaction: OpenTransaction, context: Context) -> None:
+        """Complete the transaction. Raises if it has failed, or is not the one with the sentinel."""
+        transaction.end_session()
+        connection = transaction.connection
         remove_sentinel(connection)
         if not sentinel_prevents_commit(connection):
-            self._inbox._record_event(connection, context, is_shared=True)
+            self._inbox._record_event(connection.unwrapped, context, is_shared=True)
 
-    def _call_sync(self, db: Any, value: Any, context: Any) -> None:
+    def _call_sync(self, transaction: OpenTransaction, value: Any, context: Any) -> None:
         """Call a synchronous function, and insert all that it sends."""
         outer_call = CURRENT_CALL.get()
-        sends = TransactionSends(self._declared, self._database, db, turns=None)
-        with self._route_sends(context, db, sends) as call:
+        sends = TransactionSends(self._declared, self._database, transaction.db, turns=None)
+        with self._route_sends(context, transaction.db, sends) as call:
             args, kwargs = self._handler._bind(value, context)
             result = self._function(*args, **kwargs)
             if is_unstarted_work(result):
@@ -155,29 +146,30 @@ class TransactionalHandler:
                     " transaction. Fix: do the work in the function."
                 )
             _check_not_abandoned(outer_call)  # after a stop, a send would start the app again
-            unsent_result = self._flush_and_add_result(db, sends, call, context, result)
+            unsent_result = self._flush_and_add_result(transaction, sends, call, context, result)
             if call.has_open_sends() or unsent_result is not None:
                 self._declared.sender.calls.run(lambda: self._finish_sends(call, context, unsent_result))
 
-    async def _call_async(self, db: Any, value: Any, context: Any) -> None:
+    async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any) -> None:
         """Call an async function, and insert all that it sends."""
-        turns = SessionTurns(db)
-        sends = TransactionSends(self._declared, self._database, db, turns)
+        turns = transaction.start_turns()
+        sends = TransactionSends(self._declared, self._database, transaction.sync.db, turns)
         try:
-            with self._route_sends(context, db, sends) as call:
+            with self._route_sends(context, transaction.db, sends) as call:
                 args, kwargs = self._handler._bind(value, context)
                 result = self._function(*args, **kwargs)
                 if is_unstarted_work(result):
                     result = await self._handler._await_result(result)
                 turns.check_no_overlap()  # else the flush would report only a consequence
-                unsent_result = await turns.run(self._flush_and_add_result, sends, call, context, result)
+                flush = functools.partial(self._flush_and_add_result, transaction.sync, sends, call, context, result)
+                unsent_result = await turns.run(flush)
                 await self._finish_sends(call, context, unsent_result)
         finally:
             await turns.wait_until_idle()  # one task of a handler can fail while another one still sends
         turns.check_no_overlap()
 
     @contextlib.contextmanager
-    def _route_sends(self, context: Context, db: Any, sends: TransactionSends) -> Iterator[HandlerCall]:
+    def _route_sends(self, context: Context, db: object, sends: TransactionSends) -> Iterator[HandlerCall]:
         """Within the block, give `db` to the context, and pass all sends to `sends`.
 
         They have a call of their own, because hooks run outside of the transaction, and so send directly.
@@ -201,16 +193,15 @@ class TransactionalHandler:
                 AROUND_BLOCKING_CALL.reset(blocking_token)
 
     def _flush_and_add_result(
-        self, db: Any, sends: TransactionSends, call: HandlerCall, context: Context, result: Any
+        self, transaction: OpenTransaction, sends: TransactionSends, call: HandlerCall, context: Context, result: Any
     ) -> Any:
-        """Flush the synchronous transaction `db`, and add the result for `to`. Return it if it must wait, else None."""
-        if not is_of_django(db):
-            db.flush()  # while the handler can still send: the application's events of a flush may do that
+        """Flush the transaction, and add the result for `to`. Return it if it must wait, else None."""
+        transaction.flush()  # while the handler can still send: the application's events of a flush may do that
         if self._to is None or result is None:
             return None
         if call.has_open_sends():  # they come first
             return result
-        is_added = sends.add_result_at_once(get_connection(db), self._to, result, context.key)
+        is_added = sends.add_result_at_once(transaction.connection, self._to, result, context.key)
         return None if is_added else result
 
     async def _finish_sends(self, call: HandlerCall, context: Context, result: Any) -> None:

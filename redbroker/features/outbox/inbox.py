@@ -16,10 +16,12 @@ from redbroker.base.periodic import repeat
 from redbroker.base.resent_header import read_original_position
 from redbroker.client.failure_headers import format_origin, parse_origin, read_rerun_id
 from redbroker.features.jobs.app.job import Job
-from redbroker.features.outbox.database import AsyncTransaction, Database, Statements, describe_error
+from redbroker.features.outbox.connection import Execute, SqlConnection
+from redbroker.features.outbox.database import AsyncTransaction, Statements, describe_error
 from redbroker.features.outbox.database_probe import add_database
 from redbroker.features.outbox.dialects import execute_insert
-from redbroker.features.outbox.handler_transaction import InsertRow, TransactionalHandler
+from redbroker.features.outbox.handler_transaction import TransactionalHandler
+from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.features.outbox.transaction_sends import check_outbox
 from redbroker.wire.schema_ids import read_id_prefix
@@ -53,7 +55,7 @@ class Inbox:
             raise ValueError(f'replay = {replay!r} is wrong: it is a name, as in replay="tax-fix".')
         self._replay = replay
         self._logged_messages: set[str] = set()
-        self._database = Database(database)
+        self._database = create_database(database)
         self._keep_ms = to_ms("keep", keep, min_ms=1_000, max_ms=TIMEDELTA_MS_MAX)
         self._declared = declared
         declared.inbox_cleaners.append(self._delete_expired_rows)
@@ -102,7 +104,12 @@ class Inbox:
         return handler.build_function()
 
     def _record_event(
-        self, db: Any, event: Context | BatchRecord | Job, *, is_shared: bool, insert_row: InsertRow = execute_insert
+        self,
+        db: Any,
+        event: Context | BatchRecord | Job,
+        *,
+        is_shared: bool,
+        insert_row: Execute[bool] = execute_insert,
     ) -> Any:
         """Insert the row of an event. Return whether it is new, or a coroutine with that if `db` is async.
 
@@ -129,7 +136,7 @@ class Inbox:
             sql += ON_SHARED_INBOX
         call = CURRENT_CALL.get()
 
-        def insert(connection: Any) -> bool:
+        def insert(connection: SqlConnection) -> bool:
             if has_one_row:
                 is_new = self._database.schema.run_with(insert_row, connection, sql, tuple(arguments))
             else:

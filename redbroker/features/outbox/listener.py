@@ -5,11 +5,11 @@ import contextlib
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
-from importlib import import_module
 from typing import Any
 
 from redbroker.app.calls.threads import Threads
-from redbroker.features.outbox.database import CLOSE_S, STATEMENT_S, Database
+from redbroker.features.outbox.connector import CLOSE_S
+from redbroker.features.outbox.database import STATEMENT_S, Database
 
 
 class Listener(ABC):
@@ -133,7 +133,7 @@ async def open_listener(database: Database, on_notified: Callable[[], None]) -> 
     listener: Listener
     try:
         async with asyncio.timeout(STATEMENT_S):
-            connection = await _connect(database, threads)
+            connection = await database.connect_driver(threads)
         if hasattr(connection, "add_listener"):
             listener = AsyncpgListener(connection, on_notified)
         else:
@@ -144,26 +144,3 @@ async def open_listener(database: Database, on_notified: Callable[[], None]) -> 
             await listener.close()
     finally:
         threads.close()
-
-
-async def _connect(database: Database, threads: Threads) -> Any:
-    """Return a new connection of the driver."""
-    source = database.source
-    if database.is_django:
-        return await threads.run(_connect_django, source)
-    if hasattr(source, "sync_engine"):
-        return await import_module("sqlalchemy.util").greenlet_spawn(_connect_sqlalchemy, source.sync_engine)
-    return await threads.run(_connect_sqlalchemy, source)
-
-
-def _connect_django(alias: str) -> Any:
-    db = import_module("django.db").connections.create_connection(alias)
-    return db.Database.connect(**db.get_connection_params())
-
-
-def _connect_sqlalchemy(engine: Any) -> Any:
-    pooled = engine.pool.recreate().connect()  # from an empty copy of the pool, which has the hooks of the application
-    pooled.rollback()  # such a hook may have begun a transaction
-    connection = pooled.driver_connection
-    pooled.detach()
-    return connection

@@ -8,7 +8,8 @@ import time
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.features.outbox.database import CLOSE_S, Statements
+from redbroker.features.outbox.connector import CLOSE_S
+from redbroker.features.outbox.database import Statements
 from redbroker.features.outbox.ownership import Ownership, load_cluster
 
 if TYPE_CHECKING:

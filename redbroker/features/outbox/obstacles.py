@@ -3,12 +3,9 @@
 Unless the user has asked for it with `poll=None`, it must not be one that the application may need.
 """
 
-from typing import Any
-
+from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.database import Database
-from redbroker.features.outbox.own_transactions import run_with_django, run_with_sqlalchemy
 from redbroker.features.outbox.prechecks import is_direct
-from redbroker.features.outbox.sqlalchemy_internals import get_pool_limit
 
 SPARE_CONNECTIONS = 30
 """So many connections of the server must be free, and those of one more pool."""
@@ -29,7 +26,7 @@ def build_obstacle_query(database: Database, *, is_requested: bool) -> str:
     """Return a query that has one row with a reason, or none. `is_requested`: the user has passed `poll=None`."""
     reasons = {HAS_TWO_PHASE_COMMITS: "max_prepared_transactions is set, and a prepared transaction cannot notify"}
     if not is_requested:
-        needed_count = SPARE_CONNECTIONS + _get_pool_size(database)
+        needed_count = SPARE_CONNECTIONS + database.pool_size
         reasons[LACKS_IDLE_LIMIT] = "PostgreSQL before 14 would not end the connection of a frozen process"
         reasons[HAS_LIMIT] = "its role or database has a connection limit"
         reasons[f"{FREE_CONNECTIONS} < {needed_count}"] = f"the server has fewer than {needed_count} free connections"
@@ -38,17 +35,11 @@ def build_obstacle_query(database: Database, *, is_requested: bool) -> str:
     return f"SELECT reason FROM unnest(ARRAY[CASE {cases} END]) AS reason WHERE reason IS NOT NULL"
 
 
-def has_spare_connection(database: Database, db: Any) -> bool:
-    """Return whether one more connection takes nothing from the application. `db` is a synchronous connection."""
+def has_spare_connection(database: Database, db: SqlConnection) -> bool:
+    """Return whether one more connection takes nothing from the application."""
     if database.dialect == "sqlite":
-        return get_pool_limit(database.source.pool) != 1  # such a pool makes writers take turns, so that none fails
-    run = run_with_django if database.is_django else run_with_sqlalchemy
-    needed_count = SPARE_CONNECTIONS + _get_pool_size(database)
-    is_scarce = run(db, database.schema, f"SELECT 1 WHERE {HAS_LIMIT} OR {FREE_CONNECTIONS} < {needed_count}", ())
+        return database.pool_limit != 1  # such a pool makes writers take turns, so that none fails
+    needed_count = SPARE_CONNECTIONS + database.pool_size
+    query = f"SELECT 1 WHERE {HAS_LIMIT} OR {FREE_CONNECTIONS} < {needed_count}"
+    is_scarce = db.run_and_commit(database.schema.execute, query, ())
     return not is_scarce and is_direct(db)  # the limits of a pooler are unknown
-
-
-def _get_pool_size(database: Database) -> int:
-    if database.is_django or not hasattr(database.source.pool, "size"):
-        return 0
-    return int(database.source.pool.size())

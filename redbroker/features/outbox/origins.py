@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 from redbroker.features.outbox.clusters import Cluster, has_test_storage
 
 if TYPE_CHECKING:
-    from redbroker.features.outbox.database import Rows, Statements
+    from redbroker.features.outbox.connection import Rows
+    from redbroker.features.outbox.database import Statements
     from redbroker.features.outbox.events import Event
     from redbroker.settings.config import Settings
 

@@ -9,16 +9,16 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.base.durations import Duration, to_ms
 from redbroker.features.jobs.app.function import FunctionSender
 from redbroker.features.jobs.app.queue import Queue
-from redbroker.features.outbox.database import AsyncTransaction, Database
+from redbroker.features.outbox.connection import SqlConnection
+from redbroker.features.outbox.database import AsyncTransaction
 from redbroker.features.outbox.database_probe import add_database
-from redbroker.features.outbox.dialects import get_dialect
 from redbroker.features.outbox.event_checks import EventChecks
 from redbroker.features.outbox.events import Event, make_job_event, make_record_event
+from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.origins import add_origin
 from redbroker.features.outbox.relay import OutboxUsage, Relay, parse_poll
 from redbroker.features.outbox.relay_watch import RelayWatch
 from redbroker.features.outbox.tenant_tables import Table
-from redbroker.features.outbox.uncommitted import get_session, listen_to_sessions, watch_session
 from redbroker.features.outbox.unsent_jobs import UnsentJobs
 from redbroker.features.outbox.wakeups import WAKE_RELAY
 from redbroker.settings.config import SettingsError
@@ -55,13 +55,12 @@ class Outbox:
         poll_ms = parse_poll(poll)
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
-        self._database = Database(database)
+        self._database = create_database(database)
         self._strict = strict
         self._checks = EventChecks(declared.sender, strict=strict)
         self._usage = OutboxUsage()
         self._relay_watch = RelayWatch()
-        if not self._database.is_django:
-            listen_to_sessions()
+        self._database.prepare_for_events()
 
         def create_relay() -> Relay:
             self._database.schema.use_current_context()
@@ -142,27 +141,23 @@ class Outbox:
 
     def _store(self, db: Any, event: Event) -> Any:
         """Insert the row of an event in the transaction `db`. Return its id, or a coroutine if `db` is async."""
-        session = get_session(db)
-        begins_transaction = session is not None and not session.in_transaction()
 
-        def insert_row(connection: Any) -> str:
+        def insert_row(connection: SqlConnection) -> str:
             self._insert(connection, event)
-            if session is not None:
-                watch_session(session, connection, event.topic, began_transaction=begins_transaction)
             return event.event_id
 
-        return self._database.call_in_transaction(db, insert_row, strict=self._strict)
+        return self._database.store_event(db, insert_row, event.topic, strict=self._strict)
 
-    def _insert(self, connection: Any, event: Event) -> None:
+    def _insert(self, connection: SqlConnection, event: Event) -> None:
         """Insert the row of an event on a synchronous connection whose transaction has been checked."""
         self._usage.has_added = True
         row = add_origin(event, self._declared.sender.app.connection.settings)
-        insert = f"{INSERT} WHERE {WAKE_RELAY}" if get_dialect(connection) == "postgresql" else INSERT
+        insert = f"{INSERT} WHERE {WAKE_RELAY}" if connection.dialect == "postgresql" else INSERT
         table = self._database.tenant_tables.insert(connection, insert, row)
         self._check_relay(connection, table)
         self._relay_watch.check_translated_schema(connection, table)
 
-    def _check_relay(self, connection: Any, table: Table) -> None:
+    def _check_relay(self, connection: SqlConnection, table: Table) -> None:
         """Log a warning if no relay serves the table that has just got an event."""
         if table.is_shared and self._usage.has_relay:
             return  # the relay of this process reports its own problems

@@ -8,7 +8,7 @@ import math
 import time
 from typing import NamedTuple
 
-from redbroker.features.outbox.database import Rows
+from redbroker.features.outbox.connection import Rows
 from redbroker.features.outbox.delayed_rows import DUE_MS, add_inverted_hashes
 from redbroker.features.outbox.events import Event
 from redbroker.features.outbox.origins import VisibleRows

@@ -4,11 +4,11 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import Any
 
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
+from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.dialects import execute_in_driver
-from redbroker.features.outbox.table_schema import OUTBOX_TABLES, add_schema, get_translated_schema
+from redbroker.features.outbox.table_schema import OUTBOX_TABLES, add_schema
 from redbroker.features.outbox.tenant_tables import SERVED_TABLES, Table
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class RelayWatch:
         self._checked_tables: set[Table | str] = set()  # a string is a schema of `schema_translate_map`
         self._cleared_s = -math.inf
 
-    def check(self, db: Any, table: Table, troubles: Troubles) -> bool:
+    def check(self, db: SqlConnection, table: Table, troubles: Troubles) -> bool:
         """Note a trouble if no relay has served this table lately, and return whether it did.
 
         `db` is the synchronous connection on which an event was just added. The application sees neither the
@@ -73,9 +73,9 @@ class RelayWatch:
         troubles.note(key, "stopped", line, reason=reason, remedy=NO_RELAY_FIX, count=0, remind_s=0, ends_in_s=LISTED_S)
         return True
 
-    def check_translated_schema(self, db: Any, table: Table) -> None:
+    def check_translated_schema(self, db: SqlConnection, table: Table) -> None:
         """Log a warning if the `schema_translate_map` of `db` names a tenant whose own relay does not read `table`."""
-        schema = get_translated_schema(db)
+        schema = db.translated_schema
         if schema is None or table.schema in (None, schema) or not self._begin_check(schema):
             return
         if execute_in_driver(db, HAS_OWN_RELAY, (schema,)):
@@ -94,7 +94,7 @@ class RelayWatch:
         return True
 
 
-def _has_relay(db: Any, table: Table) -> bool:
+def _has_relay(db: SqlConnection, table: Table) -> bool:
     """Return whether a relay has served this table lately. After an error, the transaction is still usable."""
     # The user of the database may lack the permission to read. Without a savepoint, that would end the transaction.
     execute_in_driver(db, "SAVEPOINT redbroker_watch")

@@ -9,20 +9,14 @@ import contextlib
 import contextvars
 import functools
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from importlib import import_module
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from redbroker.client.config import warn_once
-from redbroker.features.outbox.dialects import (
-    Rows,
-    execute,
-    execute_in_driver,
-    execute_insert,
-    get_dialect,
-    is_of_django,
-)
+from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
+from redbroker.features.outbox.dialects import execute, execute_in_driver, execute_insert
 
 LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = 'redbroker_outbox'"""
@@ -54,11 +48,18 @@ class TableSchema:
     """Runs statements on the shared tables of an engine or a database of Django, whatever `search_path` they meet.
 
     The first statement looks for the schema, and so does the next one after an error.
+
+    open_connection     opens a new connection that bypasses the pool. It gets the connection that is in use
+    translated_schema   the default schema in the `schema_translate_map` of the engine
     """
 
-    def __init__(self, source: Any) -> None:
-        self._source = source
-        self._translated_schema = get_translated_schema(source)
+    def __init__(
+        self,
+        open_connection: Callable[[SqlConnection], AbstractContextManager[SqlConnection]],
+        translated_schema: str | None,
+    ) -> None:
+        self._open_connection = open_connection
+        self._translated_schema = translated_schema
         # A tenant's inbox needs no relay, and has the rows of what was handled. So `search_path` may choose it.
         self._tables = f"{OUTBOX_TABLES}|inbox" if self._translated_schema else OUTBOX_TABLES
         self._layout = NO_SCHEMAS
@@ -77,15 +78,15 @@ class TableSchema:
         self._relay_context = contextvars.copy_context()
         self.forget_layout()
 
-    def execute(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
+    def execute(self, db: SqlConnection, sql: str, arguments: Sequence[Any]) -> Rows:
         """Run a statement in the open transaction of a connection, and return its rows."""
         return self.run_with(execute, db, sql, arguments)
 
-    def execute_insert(self, db: Any, sql: str, arguments: Sequence[Any]) -> bool:
+    def execute_insert(self, db: SqlConnection, sql: str, arguments: Sequence[Any]) -> bool:
         """Run an INSERT in the open transaction of a connection, and return whether it has stored a row."""
         return self.run_with(execute_insert, db, sql, arguments)
 
-    def run_with[T](self, run: Callable[[Any, str, Any], T], db: Any, sql: str, arguments: Sequence[Any]) -> T:
+    def run_with[T](self, run: Execute[T], db: SqlConnection, sql: str, arguments: Sequence[Any]) -> T:
         """Add the schema to a statement, and pass it to a function with the parameters of `dialects.execute`."""
         tables = "inbox" if sql.endswith(ON_SHARED_INBOX) else self._tables
         if not names_table(sql, tables):
@@ -97,10 +98,10 @@ class TableSchema:
             self.forget_layout()  # a migration may have created or moved the tables
             raise
 
-    def load_layout(self, db: Any) -> Layout:
+    def load_layout(self, db: SqlConnection) -> Layout:
         """Return where the database of this connection has outboxes. The answer is remembered once there is one."""
         layout = self._layout
-        if layout == NO_SCHEMAS and get_dialect(db) == "postgresql":
+        if layout == NO_SCHEMAS and db.dialect == "postgresql":
             layout = self._find_layout(db)
             self._layout = layout
         return layout
@@ -109,7 +110,7 @@ class TableSchema:
         """Make the next statement look for the tables again."""
         self._layout = NO_SCHEMAS
 
-    def _find_layout(self, db: Any) -> Layout:
+    def _find_layout(self, db: SqlConnection) -> Layout:
         """Ask the database for its outboxes. If `db` finds the only one, no new connection is needed."""
         is_visible_by_schema: dict[str, bool] = {}
         with contextlib.suppress(Exception):  # then the caller's statement fails too, with the library's exception
@@ -126,7 +127,7 @@ class TableSchema:
                 warn_once(ENGINE_MAP_IS_IGNORED.format(translated=self._translated_schema, shared=shared_schema))
         return Layout(shared_schema, has_tenant_tables=schemas != {shared_schema})
 
-    def _find_schema_without_tenant(self, db: Any) -> str | None:
+    def _find_schema_without_tenant(self, db: SqlConnection) -> str | None:
         """Return the schema whose outbox a new connection finds, without the caller's context and thread variables.
 
         The application's hooks may read the tenant of a request from them. If a hook raises without a tenant, the
@@ -134,41 +135,16 @@ class TableSchema:
         """
         context = self._relay_context.copy()
         with contextlib.suppress(Exception):
-            if not is_of_django(db) and db.dialect.is_async:  # it needs the event loop of this thread
+            if db.is_async:  # it needs the event loop of this thread
                 return context.run(self._find_schema_of_new_connection, db)
             with ThreadPoolExecutor(max_workers=1) as thread:
                 return thread.submit(context.run, self._find_schema_of_new_connection, db).result()
         self._find_schema_of_new_connection(db)  # raises if the cause was the database, and not the missing tenant
         return None
 
-    def _find_schema_of_new_connection(self, db: Any) -> str | None:
+    def _find_schema_of_new_connection(self, db: SqlConnection) -> str | None:
         with self._open_connection(db) as new_connection:
             return _get_visible_schema(dict(execute(new_connection, LIST_SCHEMAS)))
-
-    @contextlib.contextmanager
-    def _open_connection(self, db: Any) -> Iterator[Any]:
-        """Open a new connection. The engine's pool may have none free, or one with the `search_path` of a tenant."""
-        if is_of_django(db):
-            with contextlib.closing(import_module("django.db").connections.create_connection(self._source)) as new:
-                yield new
-            return
-        engine = getattr(self._source, "sync_engine", self._source)
-        if engine.dialect.is_async and not db.dialect.is_async:  # synchronous code cannot use it
-            engine = db.engine
-        pool = engine.pool.recreate()
-        try:
-            with import_module("sqlalchemy").Connection(engine, pool.connect()) as new:
-                yield new
-        finally:
-            pool.dispose()
-
-
-def get_translated_schema(source: Any) -> str | None:
-    """Return the default schema in the `schema_translate_map` of an engine or connection. Django has none."""
-    if not hasattr(source, "get_execution_options"):
-        return None
-    translate_map: dict[str | None, str | None] = source.get_execution_options().get("schema_translate_map") or {}
-    return translate_map.get(None)
 
 
 @functools.cache

@@ -8,7 +8,8 @@ import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from redbroker.features.outbox.dialects import Rows, execute, execute_in_driver, execute_insert
+from redbroker.features.outbox.connection import Rows, SqlConnection
+from redbroker.features.outbox.dialects import execute, execute_in_driver, execute_insert
 from redbroker.features.outbox.table_schema import NO_SCHEMAS, OUTBOX_TABLES, TableSchema, names_table
 
 SERVED_TABLES = """SELECT 1 FROM pg_class WHERE relname = 'redbroker_relay'
@@ -60,14 +61,14 @@ class TenantTables:
     def __init__(self, shared: TableSchema) -> None:
         self._shared = shared
 
-    def execute(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
+    def execute(self, db: SqlConnection, sql: str, arguments: Sequence[Any]) -> Rows:
         """Run a statement in the open transaction of a connection, and return its rows."""
         has_choice = names_table(sql, OUTBOX_TABLES) and self._shared.load_layout(db).has_tenant_tables
         if has_choice and self._choose(db, is_hidden=False).uses_found_table:
             return execute(db, sql, arguments)
         return self._shared.execute(db, sql, arguments)
 
-    def insert(self, db: Any, insert: str, values: Sequence[Any]) -> Table:
+    def insert(self, db: SqlConnection, insert: str, values: Sequence[Any]) -> Table:
         """Run the `INSERT … WHERE` of one event in the open transaction of a connection. Return the table that has it.
 
         The application sees only the INSERT, because its tests may count the queries of `add`. But a hook of it may
@@ -88,7 +89,7 @@ class TenantTables:
             self._insert_into(db, choice, insert, values)
         return choice.table
 
-    def _choose(self, db: Any, *, is_hidden: bool) -> Choice:
+    def _choose(self, db: SqlConnection, *, is_hidden: bool) -> Choice:
         """Ask the database which outbox to use. `is_hidden`: the application's hooks for statements do not run."""
         shared_schema = self._shared.load_layout(db).shared_schema
         run = _execute_hidden if is_hidden else execute
@@ -97,13 +98,13 @@ class TenantTables:
         schema = found_schema if uses_found_table else shared_schema
         return Choice(Table(schema, is_shared=schema == shared_schema), found_table_id, uses_found_table)
 
-    def _insert_into(self, db: Any, choice: Choice, insert: str, values: Sequence[Any]) -> bool:
+    def _insert_into(self, db: SqlConnection, choice: Choice, insert: str, values: Sequence[Any]) -> bool:
         if choice.uses_found_table:
             return execute_insert(db, insert, values)
         return self._shared.execute_insert(db, insert, values)
 
 
-def _execute_hidden(db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
+def _execute_hidden(db: SqlConnection, sql: str, arguments: Sequence[Any]) -> Rows:
     """Run a query on the catalog of PostgreSQL that the application does not see.
 
     It fails only if the transaction is unusable. Then it runs again, to raise the exception of Django or SQLAlchemy.

@@ -23,8 +23,9 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.base.durations import StartTime
     from redbroker.features.jobs.app.queue import Queue
+    from redbroker.features.outbox.connection import SqlConnection
     from redbroker.features.outbox.database import Database
-    from redbroker.features.outbox.session_turns import SessionTurns
+    from redbroker.features.outbox.open_transaction import Turns
 
 UNKNOWN = -1
 HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."
@@ -47,12 +48,13 @@ def check_outbox(declared: Declarations, database: Database) -> None:
 
 
 class TransactionSends:
-    """Inserts what one call of a handler sends into the outbox, in its transaction `db`.
+    """Inserts what one call of a handler sends into the outbox, in its transaction.
 
+    db      the synchronous session, or Django's connection
     turns   those of the session of an async handler; None for a synchronous one
     """
 
-    def __init__(self, declared: Declarations, database: Database, db: Any, turns: SessionTurns | None) -> None:
+    def __init__(self, declared: Declarations, database: Database, db: object, turns: Turns | None) -> None:
         self.sender = declared.sender
         self.job_ids: set[str] = set()
         self._declared = declared
@@ -94,7 +96,7 @@ class TransactionSends:
         job: SentJob = self.sender.app.job(event.event_id)  # it also finds the row
         return job
 
-    def add_result_at_once(self, connection: Any, topic: str, value: Any, key: Any) -> bool:
+    def add_result_at_once(self, connection: SqlConnection, topic: str, value: Any, key: Any) -> bool:
         """Insert the result of the handler on its synchronous connection, without a slow visit to the event loop.
 
         Return False, and do nothing, if that may need Redis or a schema registry. Raises the errors of a send.
@@ -133,16 +135,16 @@ class TransactionSends:
         self._check_open()
         check_outbox(self._declared, self._database)
         if self._turns is not None:
-            await self._turns.run(self._insert_if_open, event)
+            await self._turns.run(lambda: self._insert_if_open(event))
             return
         events = _BLOCKING_CALL_EVENTS.get()
         if events is None:
             raise RuntimeError(SENT_ELSEWHERE)
         events.append(event)
 
-    def _insert_if_open(self, session: Any, event: Event) -> None:
+    def _insert_if_open(self, event: Event) -> None:
         self._check_open()  # the handler may have failed while this send waited for its turn
-        self._declared.outbox._store(session, event)
+        self._declared.outbox._store(self._db, event)
 
     def _check_open(self) -> None:
         if self._closed_because is not None:

@@ -9,10 +9,8 @@ other job, and the process that gets the job does not run it.
 
 import asyncio
 import contextlib
-import copy
 import json
 from collections.abc import AsyncIterator
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.calls.threads import TEST_THREAD
@@ -22,7 +20,8 @@ from redbroker.features.jobs.rules.records import NO_OFFSET
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.jobs.storage.results import StoredJob
 from redbroker.features.outbox.clusters import has_test_storage
-from redbroker.features.outbox.database import Database, Rows, Statements, describe_error
+from redbroker.features.outbox.connection import Rows
+from redbroker.features.outbox.database import Database, Statements, describe_error
 from redbroker.features.outbox.job_rows import build_origin
 from redbroker.features.outbox.ownership import MOVE_FIX, load_cluster, load_owner
 
@@ -50,7 +49,7 @@ class UnsentJobs:
         self._database = database
         self._usage = usage
         self._sql: Statements | None = None
-        self._own_engine: Any = None
+        self._searched_database = database  # a copy of it, if the searches need a pool of their own
 
     def get_job(self, job_id: str) -> SentJob[Any]:
         """Return the result of `app.job(id)`."""
@@ -59,14 +58,14 @@ class UnsentJobs:
     def start(self) -> None:
         """Forget the connection of an earlier run of the app. After a fork, it belongs to the parent."""
         self._sql = None
-        self._own_engine = None
+        self._searched_database = self._database
 
     async def close(self) -> None:
         """Close the connection, if there is one."""
         if self._sql is not None:
             await self._sql.close()
-        if self._own_engine is not None:
-            await self._own_engine.dispose()
+        if self._searched_database is not self._database:
+            await self._searched_database.drop_pooled_connections()
 
     async def find(self, job_id: str) -> Rows:
         """Return the committed row of a job, or no row. Raises a retriable KafkaError if the table cannot be read."""
@@ -109,29 +108,15 @@ class UnsentJobs:
 
         A `TestCase` never commits, so no other connection sees its rows.
         """
-        if not (self._is_under_test and self._database.is_django and self._usage.has_added):
+        if not (self._is_under_test and self._usage.has_added):
             return None
-        alias = self._database.source
-        connection = import_module("django.db").connections[alias]
-        with import_module("django.db.transaction").atomic(using=alias):
-            rows: Rows = self._database.run_in_transaction(connection, list, FIND, job_id)
-        return rows
+        return self._database.run_in_test_transaction(FIND, job_id)
 
     def _create_statements(self) -> Statements:
-        """Return the object that runs the searches. In the sending thread, an async engine gets another pool.
-
-        The connections of an async engine work only in the event loop that has opened them.
-        """
-        engine = getattr(self._database.source, "sync_engine", None)
-        if engine is None or not self._sender.calls.is_in_sending_thread:
-            return Statements(self._database)
-        engine_with_new_pool = import_module("sqlalchemy").Engine(
-            engine.pool.recreate(), engine.dialect, engine.url, execution_options=engine.get_execution_options()
-        )
-        self._own_engine = import_module("sqlalchemy.ext.asyncio").AsyncEngine(engine_with_new_pool)
-        database = copy.copy(self._database)
-        database.source = self._own_engine
-        return Statements(database)
+        """Return the object that runs the searches. In the sending thread, an async engine gets another pool."""
+        if self._sender.calls.is_in_sending_thread:
+            self._searched_database = self._database.copy_for_other_loop()
+        return Statements(self._searched_database)
 
     @property
     def _is_under_test(self) -> bool:

@@ -13,7 +13,6 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
-from importlib import import_module
 
 from redbroker.base.backoff import Backoff
 from redbroker.features.outbox.database import Database, Statements, describe_error
@@ -140,7 +139,7 @@ class Wakeups:
 
     async def _listen(self) -> None:
         """Connect, prove that notifications arrive, and hold the advisory lock whenever the relay is idle."""
-        if not self._database.is_django and self._database.source.dialect.driver == "pg8000":
+        if self._database.uses_pg8000:
             raise NoNotificationsError("pg8000 receives them only during a statement")
         if obstacles := await self._sql.run(self._obstacle_query):
             self._log_once(obstacles[0][0])
@@ -228,11 +227,7 @@ class Wakeups:
 
 def can_notify(database: Database) -> bool:
     """Return whether this is a PostgreSQL, without connecting to it."""
-    if database.is_django:
-        dialect: str = import_module("django.db").connections[database.source].vendor
-    else:
-        dialect = database.source.dialect.name
-    return dialect == "postgresql"
+    return database.dialect == "postgresql"
 
 
 async def _wait_for(event: asyncio.Event, wait_s: float | None) -> bool:

@@ -17,6 +17,7 @@ import sqlalchemy as sa
 from redbroker import Context, RedBroker
 from redbroker.features.outbox.libpq import GREEN_THREAD_MODULES, can_use_libpq
 from redbroker.features.outbox.transaction_guard import begin_with_sentinel, can_begin_with_sentinel, remove_sentinel
+from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConnection
 from tests.support.outbox_service import column, django_database
 
 pytestmark = pytest.mark.slow
@@ -124,9 +125,10 @@ from django.db import connection
 from django.test import TransactionTestCase
 from redbroker import RedBroker
 from redbroker.features.outbox.transaction_guard import _may_execute_directly
+from redbroker.features.outbox.with_django.connection import DjangoConnection
 
 connection.ensure_connection()
-assert _may_execute_directly(connection)  # Django's own cursor class is no hook
+assert _may_execute_directly(DjangoConnection(connection))  # Django's own cursor class is no hook
 app = RedBroker()
 app.topic("orders").subscribe(group="g", inbox=app.inbox("default"))(lambda order: None)
 with app.test() as t:
@@ -142,17 +144,17 @@ def test_django_counts_all_statements(url: sa.URL, engine: sa.Engine) -> None:
 
 def test_an_event_stays_new_if_another_thread_adds_a_hook_meanwhile(engine: sa.Engine) -> None:
     with engine.begin() as db:
-        assert can_begin_with_sentinel(db)
+        assert can_begin_with_sentinel(SqlalchemyConnection(db))
         sa.event.listen(engine, "before_cursor_execute", lambda *_: None)
-        assert begin_with_sentinel(db, INSERT_ROW, ("a", 1))
-        remove_sentinel(db)
+        assert begin_with_sentinel(SqlalchemyConnection(db), INSERT_ROW, ("a", 1))
+        remove_sentinel(SqlalchemyConnection(db))
 
 
 def test_an_error_is_that_of_sqlalchemy_and_keeps_the_connection(engine: sa.Engine) -> None:
     with engine.begin() as db:
         db.exec_driver_sql("DROP TABLE redbroker_inbox")
     with pytest.raises(sa.exc.ProgrammingError) as raised, engine.begin() as db:
-        begin_with_sentinel(db, INSERT_ROW, ("a", 1))
+        begin_with_sentinel(SqlalchemyConnection(db), INSERT_ROW, ("a", 1))
     assert isinstance(raised.value.orig, psycopg.errors.UndefinedTable)
     assert not raised.value.connection_invalidated
     assert column(engine, "SELECT 1") == [1]
@@ -160,10 +162,10 @@ def test_an_error_is_that_of_sqlalchemy_and_keeps_the_connection(engine: sa.Engi
 
 def test_a_lost_connection_is_replaced_and_names_its_cause(engine: sa.Engine) -> None:
     with engine.connect() as db, db.begin() as transaction:
-        begin_with_sentinel(db, INSERT_ROW, ("a", 1))
+        begin_with_sentinel(SqlalchemyConnection(db), INSERT_ROW, ("a", 1))
         column(engine, f"SELECT pg_terminate_backend({db.connection.driver_connection.info.backend_pid}, 30000)")
         with pytest.raises(sa.exc.OperationalError, match="administrator command") as raised:
-            remove_sentinel(db)
+            remove_sentinel(SqlalchemyConnection(db))
         transaction.rollback()
     assert raised.value.connection_invalidated
     assert column(engine, "SELECT id FROM redbroker_inbox") == []

@@ -11,7 +11,8 @@ import pytest
 import sqlalchemy as sa
 
 from redbroker.features.outbox import own_transactions
-from redbroker.features.outbox.database import Database, Statements
+from redbroker.features.outbox.database import Statements
+from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.reader import HAS_ROWS
 from tests.support.outbox_engines import POSTGRES_DRIVERS, SQLITE_DRIVERS, AnyEngine, run_django
 from tests.support.outbox_service import column
@@ -30,7 +31,7 @@ ADD = """INSERT INTO redbroker_outbox (event_id, topic, key_hash, details, added
 @contextlib.asynccontextmanager
 async def open_statements(url: sa.URL, **options: Any) -> AsyncIterator[tuple[AnyEngine, Statements]]:
     async with AnyEngine(url, **options) as service, contextlib.AsyncExitStack() as stack:
-        statements = Statements(Database(service.engine))
+        statements = Statements(create_database(service.engine))
         stack.push_async_callback(statements.close)
         yield service, statements
 
@@ -155,7 +156,7 @@ def test_django_keeps_its_level_and_gets_a_new_connection_after_an_error(url: sa
         db.exec_driver_sql(f"ALTER DATABASE {url.database} SET default_transaction_isolation = serializable")
     program = f"""
         async def main():
-            statements = Statements(Database("default"))
+            statements = Statements(create_database("default"))
             print(await statements.run({SETTINGS!r}))
             first = await statements.run("SELECT pg_backend_pid()")
             with contextlib.suppress(django.db.ProgrammingError):
@@ -171,7 +172,7 @@ def test_django_keeps_its_level_and_gets_a_new_connection_after_an_error(url: sa
 def test_the_setting_that_django_needs_on_sqlite_is_named(url: sa.URL, options: dict[str, str], warnings: int) -> None:
     program = """
         async def main():
-            statements = Statements(Database("default"))
+            statements = Statements(create_database("default"))
             for _ in range(2):
                 await statements.run("SELECT 1")
         asyncio.run(main())

@@ -12,9 +12,10 @@ import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
 from redbroker import Context, RedBroker
-from redbroker.features.outbox import pool_priority, relay_statements
-from redbroker.features.outbox.database import Database
+from redbroker.features.outbox import relay_statements
+from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.relay_statements import RelayStatements
+from redbroker.features.outbox.with_sqlalchemy import pool_priority
 from tests.support.outbox_engines import POSTGRES_DRIVERS, SQLITE_DRIVERS, AnyEngine, run_django
 from tests.support.outbox_service import column
 from tests.support.postgres import Postgres
@@ -95,7 +96,7 @@ async def hold_connections(service: AnyEngine, count: int) -> AsyncIterator[None
 @contextlib.asynccontextmanager
 async def open_statements(url: sa.URL, size: int, **options: Any) -> AsyncIterator[tuple[AnyEngine, RelayStatements]]:
     async with AnyEngine(url, pool_size=size, max_overflow=0, **options) as service:
-        statements = RelayStatements(Database(service.engine))
+        statements = RelayStatements(create_database(service.engine))
         try:
             for _ in range(2):  # after the first, it asks whether a connection is spare
                 await statements.run("SELECT 1")

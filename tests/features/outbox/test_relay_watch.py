@@ -12,6 +12,7 @@ from redbroker.base.troubles import Troubles
 from redbroker.features.outbox import relay_watch
 from redbroker.features.outbox.relay_watch import CHECK_S, NO_RELAY, NO_TENANT_RELAY, RelayWatch
 from redbroker.features.outbox.tenant_tables import Table
+from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConnection
 from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import column
 from tests.support.outbox_tenants import create_tables, start_relay
@@ -145,7 +146,8 @@ def test_it_remembers_a_limited_number_of_tables_for_a_limited_time(
 
     def list_warned_tenants() -> list[str]:
         with engine.begin() as db:
-            return [tenant for tenant in tenants if watch.check(db, Table(tenant, is_shared=False), Troubles())]
+            wrapped = SqlalchemyConnection(db)
+            return [tenant for tenant in tenants if watch.check(wrapped, Table(tenant, is_shared=False), Troubles())]
 
     assert list_warned_tenants() == ["acme", "nadir", "zenith"]
     now_s = CHECK_S - 1

@@ -8,7 +8,8 @@ import pytest
 import sqlalchemy as sa
 
 from redbroker import Context, RedBroker
-from redbroker.features.outbox.database import Database, Statements
+from redbroker.features.outbox.database import Statements
+from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.relay_watch import MISSES_TENANT_RELAY, NO_TENANT_RELAY
 from redbroker.features.outbox.table_schema import ENGINE_MAP_IS_IGNORED
 from tests.support.outbox_engines import POSTGRES_DRIVERS, AnyEngine, run_django
@@ -50,7 +51,7 @@ async def test_the_events_of_all_tenants_go_to_the_table_of_the_relay(
             token = TENANT.set(tenant)
             await service.in_transaction(add)
             TENANT.reset(token)
-        statements = Statements(Database(service.engine))  # as in another process
+        statements = Statements(create_database(service.engine))  # as in another process
         assert await statements.run("SELECT count(*) FROM redbroker_outbox") == [(2,)]
         await statements.close()
         assert len(column(engine, 'SELECT id FROM "Shared".redbroker_outbox')) == 2
@@ -188,7 +189,7 @@ async def test_a_tenant_with_a_relay_keeps_its_table(engine: sa.Engine, relay: s
 
     sa.event.listen(engine, "begin", lambda db: db.exec_driver_sql(f'SET LOCAL search_path = "{TENANT.get()}", public'))
     token = TENANT.set("acme")
-    statements = Statements(Database(engine))
+    statements = Statements(create_database(engine))
     assert await statements.run("SELECT event_id FROM redbroker_outbox") == [(event_id,)]
     await statements.close()
     TENANT.reset(token)

@@ -10,7 +10,8 @@ from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
 from redbroker import Context, RedBroker
-from redbroker.features.outbox.database import Database, Statements
+from redbroker.features.outbox.database import Statements
+from redbroker.features.outbox.libraries import create_database
 from tests.support.outbox_engines import POSTGRES_DRIVERS, AnyEngine, run_django
 from tests.support.outbox_service import column
 from tests.support.outbox_tenants import create_tables, start_relay
@@ -108,7 +109,7 @@ async def test_if_a_hook_needs_a_tenant_each_tenant_has_its_table(
         assert [record.args for record in caplog.records] == [("acme",), ("zenith",)]
 
         token = TENANT.set("acme")
-        statements = Statements(Database(service.engine))  # as the relay of this tenant
+        statements = Statements(create_database(service.engine))  # as the relay of this tenant
         assert await statements.run("SELECT event_id FROM redbroker_outbox") == [(event_ids[0],)]
         await statements.close()
         TENANT.reset(token)

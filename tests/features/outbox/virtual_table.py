@@ -14,6 +14,7 @@ from redbroker.client.config import warn_once
 from redbroker.features.outbox.database import Statements
 from redbroker.features.outbox.dialects import execute, execute_in_driver
 from redbroker.features.outbox.events import Event
+from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConnection
 from tests.support.outbox_service import METADATA, column
 from tests.support.relays import RelayWatch, Service
 
@@ -49,7 +50,7 @@ class VirtualTable:
 
     def run(self, sql: str, *arguments: Any) -> list[Any]:
         with self.engine.begin() as db:
-            return execute(db, sql, arguments)
+            return execute(SqlalchemyConnection(db), sql, arguments)
 
     def store_relay_row(self, row_id: str, owner: str, left_s: float) -> None:
         self.run("REPLACE INTO redbroker_relay VALUES (?, ?, NOW_MS + ?)", row_id, owner, left_s * 1000)
@@ -72,7 +73,7 @@ class VirtualTable:
         if self.failing_verb is not None and sql.startswith(self.failing_verb):
             raise ConnectionError("the database is away")
         with self.engine.begin() as db:
-            rows = execute_in_driver(db, sql, arguments)
+            rows = execute_in_driver(SqlalchemyConnection(db), sql, arguments)
         self.read_count += len(rows)
         return rows
 

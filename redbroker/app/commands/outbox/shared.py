@@ -57,9 +57,8 @@ class Table:
             return await action(sql)
         finally:
             await sql.close()
-            engine = self._database.source
-            if hasattr(engine, "sync_engine"):  # the connections of an async engine belong to this loop
-                await engine.dispose()
+            if self._database.is_async:  # the connections of an async engine belong to this loop
+                await self._database.drop_pooled_connections()
 
 
 class Output:

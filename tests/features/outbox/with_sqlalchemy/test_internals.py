@@ -19,7 +19,7 @@ from tests.support.renaming import copy_with_other_names
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-FOLDER = Path(__file__).parent
+FOLDER = Path(__file__).parents[1]
 GUARDS = ["test_transaction_guard.py::test_with_sqlalchemy"]
 HANDLERS = [
     "test_handler_transaction.py::test_each_event_has_all_its_effects_once_or_none",
@@ -69,7 +69,7 @@ def run_tests(libraries: Path, tests: list[str], *options: str) -> None:
     [
         (["_execute_context", "_commit_impl"], GUARDS + HANDLERS),
         (["_handle_dbapi_exception", "_flushing", "_connections", "_all_registries"], GUARDS + HANDLERS),
-        (["_flushing", "_connections", "_previous_nested"], ["test_user_transactions.py"]),
+        (["_flushing", "_connections", "_previous_nested"], ["with_sqlalchemy/test_user_transactions.py"]),
     ],
     ids=["hooks", "sessions", "savepoints"],
 )

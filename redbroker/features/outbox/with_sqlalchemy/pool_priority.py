@@ -14,11 +14,13 @@ import threading
 import time
 from collections import deque
 from concurrent import futures
-from dataclasses import dataclass
-from importlib import import_module
-from typing import Any
 
-from redbroker.features.outbox import sqlalchemy_internals as internals
+from sqlalchemy import Engine, QueuePool, util
+from sqlalchemy.pool import ConnectionPoolEntry as Entry
+from sqlalchemy.util.queue import Empty
+
+from redbroker.features.outbox.connector import Claim
+from redbroker.features.outbox.with_sqlalchemy import internals
 
 EXTRA_TURN_S = 5.0
 """How long the relay keeps a connection that it has opened beyond the limit of the pool."""
@@ -29,21 +31,6 @@ TURN_MAX_S = 0.5
 RECHECK_S = 0.1
 """A connection that is returned just when the relay begins to wait goes to the pool. It is found after this time."""
 
-Entry = Any
-"""A `ConnectionPoolEntry` of SQLAlchemy: what a pool stores for each connection."""
-
-
-@dataclass
-class Claim:
-    """A request of the relay for a connection, and how it went."""
-
-    may_open: bool
-    """Whether it may exceed the limit of the pool. It becomes false if the server refuses that."""
-    has_reached_queue: bool = False
-    found_pool_full: bool = False
-    waited_s: float = 0.0
-
-
 CLAIM = contextvars.ContextVar[Claim | None]("redbroker_pool_claim", default=None)
 """While this is set, a checkout goes first."""
 
@@ -51,10 +38,9 @@ CLAIM = contextvars.ContextVar[Claim | None]("redbroker_pool_claim", default=Non
 class PoolPriority:
     """Serves the claims on one pool. With an async engine, its methods must run in a greenlet of SQLAlchemy."""
 
-    def __init__(self, pool: Any, *, is_async: bool) -> None:
+    def __init__(self, pool: QueuePool, *, is_async: bool) -> None:
         self._pool = pool
         self._is_async = is_async
-        self._empty_error = import_module("sqlalchemy.util.queue").Empty
         self._waiters = deque[futures.Future[Entry]]()
         self._extra_entries = set[Entry]()
         self._turns: dict[Entry, threading.Timer | asyncio.Task[None]] = {}  # with what ends each of them
@@ -69,7 +55,7 @@ class PoolPriority:
             timer.cancel()
             self._end_turn(entry)
 
-    def has_missed(self, claim: Claim, engine: Any) -> bool:
+    def has_missed(self, claim: Claim, engine: Engine) -> bool:
         """Return whether this pool has served a claim without its queue. `dispose` may have replaced it instead."""
         return not claim.has_reached_queue and engine.pool is self._pool
 
@@ -83,7 +69,7 @@ class PoolPriority:
             return self._idle_entries.pop()
         if not block:
             return self._get_from_queue(block=False)
-        with contextlib.suppress(self._empty_error):
+        with contextlib.suppress(Empty):
             return self._get_from_queue(block=False)
         claim.found_pool_full = True
         if claim.may_open:
@@ -137,8 +123,8 @@ class PoolPriority:
                 if self._wait_briefly(waiter):
                     return waiter.result()
                 if timeout_s is not None and time.monotonic() - began_s >= timeout_s:
-                    raise self._empty_error
-                with contextlib.suppress(self._empty_error):
+                    raise Empty
+                with contextlib.suppress(Empty):
                     entry = self._get_from_queue(block=False)
         except BaseException:
             self._stop_waiting(waiter)
@@ -150,7 +136,7 @@ class PoolPriority:
         """Wait for up to `RECHECK_S`, and return whether the waiter has got an entry."""
         if self._is_async:
             waiting = asyncio.wait([asyncio.wrap_future(waiter)], timeout=RECHECK_S)
-            import_module("sqlalchemy.util").await_only(waiting)
+            util.await_only(waiting)
         else:
             futures.wait([waiter], timeout=RECHECK_S)
         return waiter.done()
@@ -174,7 +160,7 @@ class PoolPriority:
 
     async def _end_turn_later(self, entry: Entry, turn_s: float) -> None:
         await asyncio.sleep(turn_s)
-        await import_module("sqlalchemy.util").greenlet_spawn(self._end_turn, entry)
+        await util.greenlet_spawn(self._end_turn, entry)
 
     def _end_turn(self, entry: Entry) -> None:
         self._turns.pop(entry, None)
@@ -185,10 +171,12 @@ class PoolPriority:
         internals.return_entry(self._pool, entry)
 
 
-def install_priority(engine: Any) -> PoolPriority:
+def install_priority(engine: Engine) -> PoolPriority:
     """Make the current pool of an engine serve claims, unless it does already. It must be a `QueuePool`."""
     pool = engine.pool
-    if not hasattr(pool, "redbroker_priority"):
-        pool.redbroker_priority = PoolPriority(pool, is_async=engine.dialect.is_async)
-    priority: PoolPriority = pool.redbroker_priority
+    assert isinstance(pool, QueuePool)
+    priority: PoolPriority | None = vars(pool).get("redbroker_priority")
+    if priority is None:
+        priority = PoolPriority(pool, is_async=engine.dialect.is_async)
+        vars(pool)["redbroker_priority"] = priority
     return priority

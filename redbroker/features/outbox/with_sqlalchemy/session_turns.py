@@ -9,7 +9,11 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.features.outbox.sqlalchemy_internals import call_around_statements, is_flushing
+from sqlalchemy import Connection
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from redbroker.features.outbox.with_sqlalchemy.internals import call_around_statements, is_flushing
 
 Changes = dict[tuple[int, str], list[Any]]
 """The keys are the `id` of an object and the name of an attribute."""
@@ -22,20 +26,20 @@ USED_DURING_SEND = (
 class SessionTurns:
     """Runs functions on an `AsyncSession` one at a time. It is created in the handler's task, for one call."""
 
-    def __init__(self, session: Any) -> None:
+    def __init__(self, session: AsyncSession, connection: Connection) -> None:
         self._session = session
         self._handler_task = asyncio.current_task()
         self._lock = asyncio.Lock()
         self._task_with_turn: asyncio.Task[Any] | None = None
         self._has_overlapped = False
-        call_around_statements(session.sync_session.bind, self._begin_statement)
+        call_around_statements(connection, self._begin_statement)
 
-    async def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function with the synchronous side of the session. Raises RuntimeError if others use it meanwhile."""
+    async def run[T](self, function: Callable[[], T]) -> T:
+        """Call a function that uses the synchronous session. Raises RuntimeError if others use it meanwhile."""
         async with self._lock:
             self._task_with_turn = asyncio.current_task()
             try:
-                return await self._session.run_sync(function, *arguments)
+                return await self._session.run_sync(lambda _session: function())
             finally:
                 self._task_with_turn = None
 
@@ -73,7 +77,7 @@ class SessionTurns:
         raise RuntimeError(USED_DURING_SEND)
 
 
-def _list_changes(session: Any) -> Changes:
+def _list_changes(session: Session) -> Changes:
     """Return the attributes of the new and changed objects of a session: each value, and the members of collections."""
     changes = {}
     for instance in (*session.new, *session.dirty):

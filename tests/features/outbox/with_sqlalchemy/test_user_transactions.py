@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmake
 from sqlalchemy.util import greenlet_spawn
 
 from redbroker import RedBroker
-from redbroker.features.outbox.session_connections import describe_database
+from redbroker.features.outbox.with_sqlalchemy.session_connections import describe_database
 from tests.support.outbox_engines import SQLITE_DRIVERS, AnyEngine
 from tests.support.outbox_service import METADATA, column
 

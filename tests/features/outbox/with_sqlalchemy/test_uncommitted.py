@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 from redbroker import RedBroker
-from redbroker.features.outbox.uncommitted import NOT_COMMITTED, log
+from redbroker.features.outbox.with_sqlalchemy.uncommitted import NOT_COMMITTED, log
 from tests.support.outbox_service import column
 
 pytestmark = pytest.mark.slow

@@ -6,11 +6,18 @@ A session has one connection for each `Engine` object, and commits them one afte
 import contextlib
 import functools
 import weakref
-from importlib import import_module
 from typing import Any
 
+from sqlalchemy import URL, Connection, Engine
+from sqlalchemy.orm import Mapper, Session, SessionTransaction
+
 from redbroker.client.config import warn_once
-from redbroker.features.outbox.sqlalchemy_internals import as_if_flushing, list_connections, list_mappers
+from redbroker.features.outbox.with_sqlalchemy.internals import (
+    as_if_flushing,
+    get_open_transaction,
+    list_connections,
+    list_mappers,
+)
 
 TWO_CONNECTIONS = (
     "A session has two connections to the database {database} in a transaction with outbox.add or inbox.is_new. They"
@@ -23,12 +30,14 @@ OTHER_QUERY = (
     " use the same engine, or write both URLs in the same way."
 )
 
-_watched_transactions = weakref.WeakKeyDictionary[Any, dict[str, bool]]()
+type Bind = Engine | Connection
+
+_watched_transactions = weakref.WeakKeyDictionary[SessionTransaction, dict[str, bool]]()
 """For the transaction of a session: the databases that have our rows, and whether a second connection is an error."""
 
 
 @functools.lru_cache(maxsize=1_000)
-def describe_database(url: Any) -> str:
+def describe_database(url: URL) -> str:
     """Return `host:port/database` for a URL of SQLAlchemy, or the file of SQLite. It has no user and no password.
 
     The query of a URL can override each part, as in `?dbname=shop`. So the dialect says what it passes to its driver.
@@ -45,7 +54,7 @@ def describe_database(url: Any) -> str:
     return f"{host}:{port}/{database}"
 
 
-def check_database(url: Any, expected_url: Any, *, strict: bool) -> None:
+def check_database(url: URL, expected_url: URL, *, strict: bool) -> None:
     """Raise ValueError if the URL of a transaction names another database than `expected_url`.
 
     If only their queries differ, log a warning instead, unless `strict` is set. Two queries can lead to one database,
@@ -60,36 +69,37 @@ def check_database(url: Any, expected_url: Any, *, strict: bool) -> None:
     warn_once(OTHER_QUERY.format(actual=actual, expected=expected))
 
 
-def _is_same_database(url: Any, other_url: Any) -> bool:
+def _is_same_database(url: URL, other_url: URL) -> bool:
     return url is other_url or describe_database(url) == describe_database(other_url)  # even a URL's hash is slow
 
 
-def _describe_without_query(url: Any) -> str:
+def _describe_without_query(url: URL) -> str:
     if not url.host:
         return str(url.database)
     return f"{url.host}:{url.port or 5432}/{url.database}"
 
 
-def _join_values(value: Any) -> str:
+def _join_values(value: object) -> str:
     """Return hosts or ports as psycopg takes them. asyncpg takes several as a list."""
     return ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
 
 
-def commits_each_statement(connection: Any) -> bool:
+def commits_each_statement(connection: Connection) -> bool:
     """Return whether a connection has no real transaction, because of AUTOCOMMIT."""
     if connection.dialect.name == "sqlite":
-        driver = connection.connection.driver_connection
+        driver: Any = connection.connection.driver_connection
         return driver.isolation_level is None and not driver.in_transaction
-    return bool(connection.connection.dbapi_connection.autocommit)
+    sync_driver: Any = connection.connection.dbapi_connection
+    return bool(sync_driver.autocommit)
 
 
-def choose_connection(session: Any, url: Any) -> Any:
+def choose_connection(session: Session, url: URL) -> Connection:
     """Return the connection on which a session writes to this database. If it has none, return one to another database.
 
     That is the one that it has opened, or else the one that a flush would use. Only the session's own binds count: any
     other engine would commit the event apart from all of the user's rows.
     """
-    candidates = [
+    candidates: list[Bind] = [
         connection
         for connection in list_connections(session)
         if _can_write(connection, url) and not commits_each_statement(connection)
@@ -106,18 +116,18 @@ def choose_connection(session: Any, url: Any) -> Any:
     return _choose_any_connection(session, url)
 
 
-def watch_connections(session: Any, database: str, *, strict: bool) -> None:
+def watch_connections(session: Session, database: str, *, strict: bool) -> None:
     """Warn if the session's transaction has two connections to this database, now or later. If `strict`, raise."""
     if _has_two_connections(session, database):
         _report(database, strict=strict)
         return
-    strict_by_database = _watched_transactions.setdefault(session.get_transaction(), {})
+    strict_by_database = _watched_transactions.setdefault(get_open_transaction(session), {})
     strict_by_database[database] = strict or strict_by_database.get(database, False)
 
 
-def check_new_connection(session: Any, _transaction: Any, _connection: Any) -> None:
+def check_new_connection(session: Session, _transaction: SessionTransaction, _connection: Connection) -> None:
     """Do the later part of `watch_connections`. It is a listener for `after_begin`."""
-    for database, strict in _watched_transactions.get(session.get_transaction(), {}).items():
+    for database, strict in _watched_transactions.get(get_open_transaction(session), {}).items():
         if not _has_two_connections(session, database):
             continue
         if strict:  # our row is inserted already, and must not commit if the caller catches the error
@@ -133,7 +143,7 @@ def _report(database: str, *, strict: bool) -> None:
     warn_once(message)
 
 
-def _has_two_connections(session: Any, database: str) -> bool:
+def _has_two_connections(session: Session, database: str) -> bool:
     connections = list_connections(session)
     if len(connections) < 2:
         return False
@@ -141,7 +151,7 @@ def _has_two_connections(session: Any, database: str) -> bool:
     return databases.count(database) > 1
 
 
-def _can_write(bind: Any, url: Any) -> bool:
+def _can_write(bind: Bind, url: URL) -> bool:
     """Return whether an engine or connection may write to our tables. Another user may lack the permission."""
     bind_url = bind.engine.url
     if not _is_same_database(bind_url, url) or bind_url.username != url.username:
@@ -149,9 +159,9 @@ def _can_write(bind: Any, url: Any) -> bool:
     return not bind.get_execution_options().get("postgresql_readonly")
 
 
-def _find_flush_bind(session: Any, url: Any) -> Any:
+def _find_flush_bind(session: Session, url: URL) -> Bind | None:
     """Return the bind on which a flush writes all models of this database, else its default, else None."""
-    has_own_routing = type(session).get_bind is not import_module("sqlalchemy.orm").Session.get_bind
+    has_own_routing = type(session).get_bind is not Session.get_bind
     if not has_own_routing and not session.binds:
         return None
     with as_if_flushing(session):
@@ -163,7 +173,7 @@ def _find_flush_bind(session: Any, url: Any) -> Any:
     return default_bind if default_bind is not None and _can_write(default_bind, url) else None
 
 
-def _choose_any_connection(session: Any, url: Any) -> Any:
+def _choose_any_connection(session: Session, url: URL) -> Connection:
     """Return the connection of the first bind with this database, beginning with the default, or else of any bind."""
     default_bind = _ask_for_bind(session)
     candidates = (default_bind, *list_connections(session), *session.binds.values())
@@ -174,7 +184,7 @@ def _choose_any_connection(session: Any, url: Any) -> Any:
     return session.connection(bind_arguments={"bind": next(matching_binds, binds[0])})
 
 
-def _ask_for_bind(session: Any, **arguments: Any) -> Any:
+def _ask_for_bind(session: Session, **arguments: Mapper[Any]) -> Bind | None:
     """Return the result of `get_bind`, or None if it has none. That of a subclass can then raise anything."""
     with contextlib.suppress(Exception):
         return session.get_bind(**arguments)

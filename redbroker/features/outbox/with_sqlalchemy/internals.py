@@ -1,4 +1,4 @@
-"""Uses the parts of SQLAlchemy's sessions, connections and pools that it does not publish, and those of its drivers.
+"""Uses the parts of SQLAlchemy's sessions, connections and pools that it does not publish.
 
 Any version can change them. That must neither count as the failure of a handler, nor end a guard in silence. So each
 function has a slower way without the private name, or reports that there is none.
@@ -10,32 +10,38 @@ import logging
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from importlib import import_module
 from typing import Any
+
+import sqlalchemy
+from sqlalchemy import Connection, Dialect, Pool, QueuePool, event
+from sqlalchemy.orm import Mapper, Session, SessionTransaction, mapperlib
+from sqlalchemy.pool import ConnectionPoolEntry
 
 log = logging.getLogger(__name__)
 
 AfterStatement = Callable[[], None]
 BeforeStatement = Callable[[], AfterStatement | None]
+GetEntry = Callable[..., ConnectionPoolEntry]
+PutEntry = Callable[..., None]
 USES_EVENTS = "%s has changed its private methods, so inbox= uses its events, which are slower."
 POOL_NAMES = ("_pool", "_max_overflow", "_create_connection", "_do_return_conn")
 
-_wrappers = weakref.WeakKeyDictionary[Any, "_Wrappers"]()
+_wrappers = weakref.WeakKeyDictionary[Dialect, "_Wrappers"]()
 """By an engine's dialect object, which its copies with other options share."""
-_begun_connections = weakref.WeakKeyDictionary[Any, list[Any]]()
+_begun_connections = weakref.WeakKeyDictionary[SessionTransaction, list[weakref.ref[Connection]]]()
 """The connections of the outermost transactions of sessions, if SQLAlchemy does not show them."""
 
 
 def describe_sqlalchemy() -> str:
     """Return the library's name and version."""
-    return f"SQLAlchemy {import_module('sqlalchemy').__version__}"
+    return f"SQLAlchemy {sqlalchemy.__version__}"
 
 
-def is_flushing(session: Any) -> bool:
+def is_flushing(session: Session) -> bool:
     """Return whether a synchronous session is within `flush`, which calls the application's events."""
     if hasattr(session, "_flushing"):
-        return bool(session._flushing)
-    flush_code = import_module("sqlalchemy.orm").Session.flush.__code__
+        return session._flushing
+    flush_code = Session.flush.__code__
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_code is flush_code and frame.f_locals.get("self") is session:
@@ -45,7 +51,7 @@ def is_flushing(session: Any) -> bool:
 
 
 @contextlib.contextmanager
-def as_if_flushing(session: Any) -> Iterator[None]:
+def as_if_flushing(session: Session) -> Iterator[None]:
     """Within the block, the `get_bind` of a session that routes by `_flushing` returns its engine for writes."""
     if not hasattr(session, "_flushing"):
         yield
@@ -58,13 +64,20 @@ def as_if_flushing(session: Any) -> Iterator[None]:
         session._flushing = was_flushing
 
 
-def note_connection(session: Any, transaction: Any, connection: Any) -> None:
+def get_open_transaction(session: Session) -> SessionTransaction:
+    """Return the outermost transaction of a session that has opened a connection."""
+    transaction = session.get_transaction()
+    assert transaction is not None
+    return transaction
+
+
+def note_connection(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     """Remember a connection for `list_connections`, if that needs it. It is a listener for `after_begin`."""
     if not hasattr(transaction, "_connections"):
-        _begun_connections.setdefault(session.get_transaction(), []).append(weakref.ref(connection))
+        _begun_connections.setdefault(get_open_transaction(session), []).append(weakref.ref(connection))
 
 
-def list_connections(session: Any) -> list[Any]:
+def list_connections(session: Session) -> list[Connection]:
     """Return the connections that the transaction of a session has opened, each once."""
     transaction = session.get_transaction()
     if not transaction:
@@ -72,17 +85,18 @@ def list_connections(session: Any) -> list[Any]:
     if hasattr(transaction, "_connections"):
         connections = [connection for connection, *_ in transaction._connections.values()]
     else:
-        connections = [reference() for reference in _begun_connections.get(transaction, ())]
+        references = _begun_connections.get(transaction, ())
+        connections = [connection for reference in references if (connection := reference()) is not None]
     return list(dict.fromkeys(connections))
 
 
-def list_mappers() -> list[Any]:
+def list_mappers() -> list[Mapper[Any]]:
     """Return the mappers of all models in this process, or none if SQLAlchemy does not show them."""
-    list_registries = getattr(import_module("sqlalchemy.orm.mapper"), "_all_registries", list)
+    list_registries = getattr(mapperlib, "_all_registries", list)
     return [mapper for registry in list_registries() for mapper in registry.mappers]
 
 
-def is_in_outermost_savepoint(connection: Any) -> bool | None:
+def is_in_outermost_savepoint(connection: Connection) -> bool | None:
     """Return whether a connection has exactly one open savepoint, or None if that is unknown."""
     savepoint = connection.get_nested_transaction()
     if savepoint is None:
@@ -90,23 +104,6 @@ def is_in_outermost_savepoint(connection: Any) -> bool | None:
     if not hasattr(savepoint, "_previous_nested"):
         return None
     return savepoint._previous_nested is None
-
-
-def get_sqlite3_connection(connection: Any) -> Any:
-    """Return the `sqlite3.Connection` of a connection to SQLite, also if aiosqlite wraps it."""
-    driver = connection.connection.driver_connection
-    return getattr(driver, "_conn", driver)
-
-
-def is_pg8000_idle(driver: Any) -> bool:
-    """Return whether this is a connection of pg8000 that is known to have no transaction."""
-    return getattr(driver, "_transaction_status", "unknown") in (b"I", None)  # None before its first statement
-
-
-def get_pg8000_process_id(driver: Any) -> int | None:
-    """Return the process id that the server has sent to a connection of pg8000, or None if that is unknown."""
-    key_data = getattr(driver, "_backend_key_data", None)
-    return int.from_bytes(key_data[:4], signed=True) if isinstance(key_data, bytes) else None
 
 
 @dataclass(slots=True)
@@ -127,7 +124,7 @@ class _Wrappers:
             log.info(USES_EVENTS, describe_sqlalchemy())
 
 
-def call_around_statements(connection: Any, before: BeforeStatement) -> None:
+def call_around_statements(connection: Connection, before: BeforeStatement) -> None:
     """Call `before` before each statement of this `Connection`. If it returns a function, call that after a success.
 
     That does not return to the pool. Adding a listener to each connection takes about as long as a statement, so this
@@ -140,21 +137,20 @@ def call_around_statements(connection: Any, before: BeforeStatement) -> None:
         return
     after_by_cursor: dict[int, AfterStatement | None] = {}
 
-    def call_before(_connection: Any, cursor: Any, *_: Any) -> None:
+    def call_before(_connection: Connection, cursor: object, *_: object) -> None:
         if not wrappers.have_seen_statement:
             wrappers.log_failure()
             after_by_cursor[id(cursor)] = before()
 
-    def call_after(_connection: Any, cursor: Any, *_: Any) -> None:
+    def call_after(_connection: Connection, cursor: object, *_: object) -> None:
         if after := after_by_cursor.pop(id(cursor), None):
             after()
 
-    events = import_module("sqlalchemy.event")
-    events.listen(connection, "before_cursor_execute", call_before)
-    events.listen(connection, "after_cursor_execute", call_after)
+    event.listen(connection, "before_cursor_execute", call_before)
+    event.listen(connection, "after_cursor_execute", call_after)
 
 
-def call_before_commit(connection: Any, callback: Callable[[], None]) -> None:
+def call_before_commit(connection: Connection, callback: Callable[[], None]) -> None:
     """Call a function before each commit of this `Connection`. If it raises, the connection does not commit."""
     wrappers = _wrappers.setdefault(connection.dialect, _Wrappers())
     if hasattr(connection, "_commit_impl"):
@@ -162,15 +158,15 @@ def call_before_commit(connection: Any, callback: Callable[[], None]) -> None:
     if wrappers.have_seen_commit:
         return
 
-    def call_before(_connection: Any) -> None:
+    def call_before(_connection: Connection) -> None:
         if not wrappers.have_seen_commit:
             wrappers.log_failure()
             callback()
 
-    import_module("sqlalchemy.event").listen(connection, "commit", call_before)
+    event.listen(connection, "commit", call_before)
 
 
-def _wrap_statements(connection: Any, before: BeforeStatement, wrappers: _Wrappers) -> None:
+def _wrap_statements(connection: Connection, before: BeforeStatement, wrappers: _Wrappers) -> None:
     execute = connection._execute_context
 
     def call_and_execute(*args: Any, **kwargs: Any) -> Any:
@@ -181,10 +177,10 @@ def _wrap_statements(connection: Any, before: BeforeStatement, wrappers: _Wrappe
             after()
         return result
 
-    connection._execute_context = call_and_execute
+    vars(connection).update(_execute_context=call_and_execute)
 
 
-def _wrap_commit(connection: Any, callback: Callable[[], None], wrappers: _Wrappers) -> None:
+def _wrap_commit(connection: Connection, callback: Callable[[], None], wrappers: _Wrappers) -> None:
     commit = connection._commit_impl
 
     def call_and_commit(*args: Any, **kwargs: Any) -> Any:
@@ -192,49 +188,48 @@ def _wrap_commit(connection: Any, callback: Callable[[], None], wrappers: _Wrapp
         callback()
         return commit(*args, **kwargs)
 
-    connection._commit_impl = call_and_commit
+    vars(connection).update(_commit_impl=call_and_commit)
 
 
-def can_raise_as_own_error(connection: Any) -> bool:
+def can_raise_as_own_error(connection: Connection) -> bool:
     """Return whether `raise_as_own_error` works."""
     return hasattr(connection, "_handle_dbapi_exception")
 
 
-def raise_as_own_error(connection: Any, error: BaseException, sql: str) -> None:
+def raise_as_own_error(connection: Connection, error: BaseException, sql: str) -> None:
     """Treat an error of the driver as if this `Connection` had run the statement: replace a broken one, and raise."""
     connection._handle_dbapi_exception(error, sql, None, None, None)
 
 
-def is_unknown_pool(pool: Any) -> bool:
+def is_unknown_pool(pool: Pool) -> bool:
     """Return whether this is a `QueuePool` that lacks what the functions below need."""
-    if not isinstance(pool, import_module("sqlalchemy").QueuePool):
+    if not isinstance(pool, QueuePool):
         return False
     if not all(hasattr(pool, name) for name in POOL_NAMES):
         return True
     return not (hasattr(pool._pool, "get") and hasattr(pool._pool, "put"))
 
 
-def get_pool_limit(pool: Any) -> int | None:
+def get_pool_limit(pool: Pool) -> int | None:
     """Return how many connections a pool can have, or None if a checkout never waits for one. It must be known."""
-    if not isinstance(pool, import_module("sqlalchemy").QueuePool) or pool._max_overflow < 0:
+    if not isinstance(pool, QueuePool) or pool._max_overflow < 0:
         return None
-    return int(pool.size() + pool._max_overflow)
+    return pool.size() + pool._max_overflow
 
 
-def wrap_pool_queue(pool: Any, get: Callable[..., Any], put: Callable[..., None]) -> tuple[Any, Any]:
+def wrap_pool_queue(pool: QueuePool, get: GetEntry, put: PutEntry) -> tuple[GetEntry, PutEntry]:
     """Replace `get` and `put` of the queue that has the free connections of a `QueuePool`. Return the former two."""
     queue = pool._pool
     former_methods = (queue.get, queue.put)
-    queue.get = get
-    queue.put = put
+    vars(queue).update(get=get, put=put)
     return former_methods
 
 
-def open_uncounted_entry(pool: Any) -> Any:
+def open_uncounted_entry(pool: Pool) -> ConnectionPoolEntry:
     """Connect as a pool does, but without counting towards its limit. Return the `ConnectionPoolEntry`."""
     return pool._create_connection()
 
 
-def return_entry(pool: Any, entry: Any) -> None:
+def return_entry(pool: Pool, entry: ConnectionPoolEntry) -> None:
     """Return a `ConnectionPoolEntry` that is not checked out to its pool."""
     pool._do_return_conn(entry)

@@ -1,0 +1,27 @@
+"""The three tables and their columns.
+
+redbroker_outbox   events that are not sent: see `Event`. After a failure, a row has `error` and `retry_ms`
+redbroker_relay    one row: which process sends, and until when
+redbroker_inbox    what handlers have handled, and until when that is kept
+
+All times are those of the database, in ms since 1970.
+"""
+
+TABLES = {
+    "redbroker_outbox": {
+        "id": "serial",
+        "event_id": "text",
+        "topic": "text",
+        "key_hash": "number",
+        "key": "bytes",
+        "value": "bytes",
+        "details": "text",
+        "added_ms": "number",
+        "retry_ms": "number",
+        "error": "text",
+    },
+    "redbroker_relay": {"id": "text", "owner": "text", "until_ms": "number"},
+    "redbroker_inbox": {"id": "text", "expires_ms": "number"},
+}
+NULLABLE_COLUMNS = ("key", "value", "retry_ms", "error")
+INDEXED_COLUMNS = ("retry_ms", "expires_ms")

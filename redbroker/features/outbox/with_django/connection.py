@@ -1,0 +1,112 @@
+"""Runs statements on a connection of Django."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from redbroker.client.config import warn_once
+from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
+from redbroker.features.outbox.dialects import execute
+from redbroker.features.outbox.drivers import count_with_cursor, read_cursor
+from redbroker.features.outbox.own_transactions import run_between_begin_and_commit
+
+UNDOCUMENTED = ("needs_rollback", "execute_wrappers", "queries_logged", "wrap_database_errors")
+"""Without these attributes of its connections, all statements go through Django."""
+
+
+class DjangoConnection(SqlConnection):
+    """Wraps what `django.db.connections[alias]` returns. It belongs to one thread."""
+
+    parameter_style = "format"
+    is_async = False
+
+    def __init__(self, db: BaseDatabaseWrapper) -> None:
+        self._db = db
+        self.dialect = db.vendor
+
+    @property
+    def unwrapped(self) -> BaseDatabaseWrapper:
+        return self._db
+
+    @property
+    def driver(self) -> Any:
+        return self._db.connection
+
+    @property
+    def translated_schema(self) -> None:
+        return None
+
+    def fetch_rows(self, sql: str, arguments: Sequence[Any]) -> Rows:
+        with self._db.cursor() as cursor:
+            cursor.execute(sql, arguments)
+            return read_cursor(cursor)
+
+    def change_rows(self, sql: str, arguments: Sequence[Any]) -> int:
+        with self._db.cursor() as cursor:
+            cursor.execute(sql, arguments)
+            return int(cursor.rowcount)
+
+    def open_driver_cursor(self) -> Any:
+        return self._db.cursor().cursor
+
+    def run_and_commit(self, execute_in_schema: Execute[Rows], sql: str, arguments: Sequence[Any]) -> Rows:
+        """Run a statement, commit it, and return its rows. The transaction of a test stays open."""
+        if self._db.in_atomic_block:
+            return execute_in_schema(self, sql, arguments)
+        if not self._db.get_autocommit():
+            self._db.set_autocommit(True)
+        if self.dialect == "postgresql":
+            return run_between_begin_and_commit(self, execute_in_schema, sql, arguments)
+        self._warn_of_deferred_transactions()
+        return execute(self, sql, arguments)
+
+    def discard(self) -> None:
+        """Close the connection for good, unless it has the transaction of a test."""
+        if self._db.in_atomic_block:
+            return
+        if self.dialect == "postgresql" and self.driver is not None:
+            self.driver.close()  # Django's `close` alone would return it to its pool, if there is one
+        self._db.close()
+
+    def can_count_rows(self) -> bool:
+        return self._db.get_autocommit()
+
+    def count_rows(self, query: str) -> int:
+        return count_with_cursor(self.driver, query)
+
+    def has_foreign_pool(self) -> bool:
+        return False
+
+    def may_be_bypassed(self) -> bool:
+        is_known_version = all(hasattr(self._db, name) for name in UNDOCUMENTED)
+        return is_known_version and not self._db.needs_rollback
+
+    def has_statement_hooks(self) -> bool:
+        """Return whether Django logs its queries, or has another wrapper than that of `call_before_statements`."""
+        wrapper_modules = {getattr(wrapper, "__module__", None) for wrapper in self._db.execute_wrappers}
+        return bool(self._db.queries_logged or wrapper_modules - {__name__})
+
+    def convert_errors(self, sql: str) -> AbstractContextManager[object]:
+        return self._db.wrap_database_errors
+
+    def call_before_statements(self, check: Callable[[], None]) -> AbstractContextManager[object]:
+        def check_and_run(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            check()
+            return run(*args, **kwargs)
+
+        return self._db.execute_wrapper(check_and_run)
+
+    def is_transaction_intact(self) -> bool:
+        return not getattr(self._db, "closed_in_transaction", False)
+
+    def _warn_of_deferred_transactions(self) -> None:
+        """Log a warning if transactions on SQLite fail, instead of waiting, while another connection writes."""
+        mode = self._db.settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
+        if self.dialect == "sqlite" and mode.upper() == "DEFERRED":
+            warn_once(
+                "The outbox and the inbox write to SQLite in the background. A transaction of Django that reads before"
+                ' it writes can then fail with "database is locked". Fix: add "OPTIONS": {"transaction_mode":'
+                f' "IMMEDIATE"}} to DATABASES["{self._db.alias}"].'
+            )

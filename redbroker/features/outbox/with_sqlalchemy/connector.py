@@ -1,0 +1,77 @@
+"""Runs our own statements in a thread, each on a connection from the pool of an engine."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from sqlalchemy import Engine
+
+from redbroker.client.config import warn_once
+from redbroker.features.outbox.connection import SqlConnection
+from redbroker.features.outbox.connector import CLOSE_S, Claim, Connector
+from redbroker.features.outbox.own_transactions import call_or_discard
+from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConnection
+from redbroker.features.outbox.with_sqlalchemy.internals import describe_sqlalchemy, get_pool_limit, is_unknown_pool
+from redbroker.features.outbox.with_sqlalchemy.pool_priority import CLAIM, PoolPriority, install_priority
+
+UNKNOWN_POOL = (
+    "RedBroker does not know how this pool of {library} works. So while the pool is full, the relay of the outbox waits"
+    " for a connection like a handler, and events are late. Fix: upgrade RedBroker, or keep the pool larger than the"
+    " number of handlers that run at once."
+)
+
+
+class EngineConnector(Connector):
+    """Returns the connection to the pool after each call. `pool_priority` lets the relay go first there."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__()
+        self._engine = engine
+        self._priority: PoolPriority | None = None
+
+    async def call[T](self, function: Callable[[SqlConnection], T]) -> T:
+        def call_in_thread() -> T:
+            with self._engine.connect() as db:
+                return call_or_discard(SqlalchemyConnection(db), function)
+
+        return await self._run_in_thread(call_in_thread)
+
+    def prepare_claims(self) -> bool:
+        """Make the current pool serve claims, if it has a limit. Call this each time: `dispose` replaces the pool."""
+        pool = self._engine.pool
+        if is_unknown_pool(pool):
+            _warn_of_unknown_pool()
+            return False
+        if get_pool_limit(pool) is None:
+            return False
+        self._priority = install_priority(self._engine)
+        return True
+
+    async def call_with_claim[T](self, function: Callable[[SqlConnection], T], claim: Claim) -> T:
+        def call_connected(connection: SqlConnection) -> T:
+            CLAIM.set(None)  # a hook of the application may take a connection too
+            return function(connection)
+
+        token = CLAIM.set(claim)
+        try:
+            result = await self.call(call_connected)
+        finally:
+            with contextlib.suppress(ValueError):  # if Python garbage collects this coroutine in another context
+                CLAIM.reset(token)
+        if self._priority is not None and self._priority.has_missed(claim, self._engine):
+            _warn_of_unknown_pool()
+        return result
+
+    async def close(self) -> None:
+        if self._priority is not None:
+            with contextlib.suppress(Exception):
+                async with asyncio.timeout(CLOSE_S):
+                    await self._end_turns(self._priority)
+        await super().close()
+
+    async def _end_turns(self, priority: PoolPriority) -> None:
+        await self._threads.run(priority.end_turns)
+
+
+def _warn_of_unknown_pool() -> None:
+    warn_once(UNKNOWN_POOL.format(library=describe_sqlalchemy()))

@@ -1,0 +1,128 @@
+"""The database of a synchronous engine of SQLAlchemy, and all that an async engine has in common with it."""
+
+import contextlib
+import functools
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session
+
+from redbroker.app.calls.threads import Threads
+from redbroker.features.outbox.connection import SqlConnection
+from redbroker.features.outbox.connector import Connector
+from redbroker.features.outbox.database import Database
+from redbroker.features.outbox.dialects import check_dialect
+from redbroker.features.outbox.open_transaction import OpenTransaction
+from redbroker.features.outbox.table_schema import TableSchema
+from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConnection, get_translated_schema
+from redbroker.features.outbox.with_sqlalchemy.connector import EngineConnector
+from redbroker.features.outbox.with_sqlalchemy.internals import get_pool_limit
+from redbroker.features.outbox.with_sqlalchemy.open_transaction import JOIN_MODE, SessionTransaction, keep_open
+from redbroker.features.outbox.with_sqlalchemy.session_connections import describe_database
+from redbroker.features.outbox.with_sqlalchemy.uncommitted import get_session, listen_to_sessions, watch_session
+from redbroker.features.outbox.with_sqlalchemy.user_transactions import (
+    call_in_async_transaction,
+    check_transaction,
+    listen_to_transactions,
+    unwrap_session,
+)
+
+
+class EngineDatabase(Database):
+    """The constructor raises ValueError if the database or the pool of the engine is not supported."""
+
+    def __init__(self, engine: Engine) -> None:
+        check_dialect(engine.dialect.name)
+        if type(engine.pool).__name__ in ("StaticPool", "SingletonThreadPool"):
+            raise ValueError("This engine has no separate connections. Fix: use SQLite with a file, not in memory.")
+        super().__init__(engine, TableSchema(self._open_new_connection, get_translated_schema(engine)))
+        self._engine = engine
+        self.uses_pg8000 = engine.dialect.driver == "pg8000"
+        listen_to_transactions()
+
+    @functools.cached_property
+    def _description(self) -> str:
+        return describe_database(self._engine.url)
+
+    @property
+    def dialect(self) -> str:
+        return self._engine.dialect.name
+
+    @property
+    def pool_size(self) -> int:
+        pool = self._engine.pool
+        return int(pool.size()) if hasattr(pool, "size") else 0
+
+    @property
+    def pool_limit(self) -> int | None:
+        return get_pool_limit(self._engine.pool)
+
+    def create_connector(self, *, is_for_relay: bool) -> Connector:
+        return EngineConnector(self._engine)
+
+    async def connect_driver(self, threads: Threads) -> Any:
+        return await threads.run(self._connect_driver)
+
+    async def drop_pooled_connections(self) -> None:
+        self._engine.dispose()
+
+    @contextlib.contextmanager
+    def open_transaction(self, handler_name: str) -> Iterator[OpenTransaction]:
+        with (
+            self._engine.begin() as connection,
+            Session(connection, join_transaction_mode=JOIN_MODE) as session,
+            keep_open(session, connection),
+        ):
+            yield SessionTransaction(session, SqlalchemyConnection(connection))
+
+    def call_in_transaction[T](
+        self, db: Any, function: Callable[[SqlalchemyConnection], T], *, strict: bool
+    ) -> T | Awaitable[T]:
+        """Call a function with the connection of `db`, which can be async even if the engine is not."""
+        db = unwrap_session(db)
+        if hasattr(db, "run_sync"):  # async: this method is called again, with the synchronous counterpart
+            return call_in_async_transaction(db, functools.partial(self.call_in_transaction, strict=strict), function)
+        connection = check_transaction(db, self._engine, self._description, strict=strict)
+        return function(SqlalchemyConnection(connection))
+
+    def prepare_for_events(self) -> None:
+        listen_to_sessions()
+
+    def store_event(
+        self, db: Any, insert: Callable[[SqlConnection], str], topic: str, *, strict: bool
+    ) -> str | Awaitable[str]:
+        """Call `insert` in the transaction `db`. If that is a session, warn later if it ends without a commit."""
+        session = get_session(db)
+        if session is None:
+            return self.call_in_transaction(db, insert, strict=strict)
+        begins_transaction = not session.in_transaction()
+
+        def insert_and_watch(connection: SqlalchemyConnection) -> str:
+            event_id = insert(connection)
+            watch_session(session, connection.unwrapped, topic, began_transaction=begins_transaction)
+            return event_id
+
+        return self.call_in_transaction(db, insert_and_watch, strict=strict)
+
+    def _connect_driver(self) -> Any:
+        """Return a new connection of the driver, from an empty copy of the pool, which has the application's hooks."""
+        pooled = self._engine.pool.recreate().connect()
+        pooled.rollback()  # such a hook may have begun a transaction
+        driver = pooled.driver_connection
+        pooled.detach()
+        return driver
+
+    @contextlib.contextmanager
+    def _open_new_connection(self, current: SqlConnection) -> Iterator[SqlConnection]:
+        """Open a new connection. The engine's pool may have none free, or one with the `search_path` of a tenant."""
+        assert isinstance(current, SqlalchemyConnection)
+        engine = self._engine
+        if engine.dialect.is_async and not current.is_async:  # synchronous code cannot use it
+            engine = current.unwrapped.engine
+        pool = engine.pool.recreate()
+        try:
+            with Connection(engine, pool.connect()) as db:
+                yield SqlalchemyConnection(db)
+        finally:
+            pool.dispose()
