@@ -10,16 +10,20 @@ module does nothing.
 
 import contextlib
 import functools
-import importlib
 import os
 import sys
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
-from redbroker.base.late_module import LateModule
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.client.types import ConsumerRecord, EncodedHeaders
 
-__all__ = ["OpenTelemetry", "load_opentelemetry", "make_trace_headers", "merge_headers", "processing", "record_error"]
+if TYPE_CHECKING:
+    from opentelemetry.trace import Tracer
+
+    from redbroker.client.opentelemetry_api import OpenTelemetry
+
+__all__ = ["load_opentelemetry", "make_trace_headers", "merge_headers", "processing", "record_error"]
 
 SYSTEM = "messaging.system.name"
 SYSTEM_LEGACY = "messaging.system"
@@ -37,41 +41,44 @@ BATCH_COUNT = "messaging.batch.message_count"
 ERROR_TYPE = "error.type"
 
 
-class OpenTelemetry(NamedTuple):
-    """The modules of `opentelemetry-api` that are used."""
-
-    context: Any
-    propagate: Any
-    trace: Any
+type GetContext = Callable[[], object]
+"""OpenTelemetry's `get_current`. Its result is false outside of a trace."""
 
 
 @functools.cache
 def load_opentelemetry() -> OpenTelemetry | None:
     """Return OpenTelemetry's API; None if it is not installed. Clients import it before they connect."""
     try:
-        return OpenTelemetry(*(importlib.import_module(f"opentelemetry.{name}") for name in OpenTelemetry._fields))
+        with IMPORT_LOCK:
+            from redbroker.client.opentelemetry_api import OpenTelemetry
     except ImportError:
         return None
+    return OpenTelemetry()
 
 
-def load_for_sending() -> OpenTelemetry | None:
-    """Return the API for `make_trace_headers`. Unless the program traces already, import only its small `context`."""
-    if "opentelemetry.trace" in sys.modules:
-        return load_opentelemetry()
-    return _load_context()
+def load_for_sending() -> GetContext | None:
+    """Return what `make_trace_headers` needs; None without OpenTelemetry.
+
+    Unless the program traces already, this imports only OpenTelemetry's small module `context`.
+    """
+    if "opentelemetry.trace" not in sys.modules:
+        return _load_get_context()
+    api = load_opentelemetry()
+    return None if api is None else api.context.get_current
 
 
 @functools.cache
-def _load_context() -> OpenTelemetry | None:
+def _load_get_context() -> GetContext | None:
     try:
-        context = importlib.import_module("opentelemetry.context")
+        with IMPORT_LOCK:
+            from opentelemetry import context
     except ImportError:
         return None
-    return OpenTelemetry(context, LateModule("opentelemetry.propagate"), LateModule("opentelemetry.trace"))
+    return context.get_current
 
 
 @functools.cache
-def get_tracer(api: OpenTelemetry) -> Any:
+def get_tracer(api: OpenTelemetry) -> Tracer:
     """Return the tracer of all spans. It also works if the service sets its tracer provider later."""
     return api.trace.get_tracer("redbroker")
 
@@ -92,9 +99,10 @@ def has_provider(api: OpenTelemetry) -> bool:
     return not isinstance(trace.get_tracer_provider(), (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
 
 
-def make_trace_headers(api: OpenTelemetry) -> EncodedHeaders:
+def make_trace_headers(get_context: GetContext) -> EncodedHeaders:
     """Return the headers that carry the current trace context. Outside of a span, there are none."""
-    if not api.context.get_current():
+    api = load_opentelemetry() if get_context() else None
+    if api is None:
         return ()
     carrier: dict[str, str] = {}
     api.propagate.inject(carrier)

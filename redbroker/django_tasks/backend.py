@@ -7,7 +7,7 @@ no name in it is imported.
 import json
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
@@ -22,6 +22,7 @@ from django.core import checks
 from django.db import transaction
 from django.tasks import base, exceptions, signals
 from django.tasks.backends.base import BaseTaskBackend
+from django.utils.json import normalize_json
 from django.utils.module_loading import module_has_submodule
 from django.utils.timezone import now
 
@@ -66,7 +67,7 @@ OUTBOXES = WeakKeyDictionary[RedBroker, Outbox]()
 """The outboxes of the apps whose backends have the option `outbox`."""
 
 
-class Backend(BaseTaskBackend):  # type: ignore[misc]
+class Backend(BaseTaskBackend):
     """Runs Django's tasks as jobs of RedBroker. Name it as `BACKEND` in the setting TASKS."""
 
     supports_defer = True
@@ -92,12 +93,13 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             queue.workers[:] = [worker]
         return self._app
 
-    def check(self, **_: Any) -> Iterator[Any]:
-        """Yield an error for `manage.py check` if the options of this backend are wrong. It does not connect."""
+    def check(self, **_: Any) -> list[checks.Error]:
+        """Return an error for `manage.py check` if the options of this backend are wrong. It does not connect."""
         try:
             self._create_app()
         except SettingsError as error:
-            yield checks.Error(str(error), id="redbroker.E001")
+            return [checks.Error(str(error), id="redbroker.E001")]
+        return []
 
     def validate_task(self, task: Any) -> None:
         """Check a task as Django does, and remember it. Django calls this for each task that is declared or changed."""
@@ -133,8 +135,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         sent_at = now()
         due_at = sent_at + task.run_after if isinstance(task.run_after, timedelta) else task.run_after
         call = {
-            "args": base.normalize_json(args),
-            "kwargs": base.normalize_json(kwargs),
+            "args": normalize_json(args),
+            "kwargs": normalize_json(kwargs),
             "priority": int(task.priority),
             "run_after": None if due_at is None else due_at.isoformat(),
             "enqueued_at": sent_at.isoformat(),
@@ -180,7 +182,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
 
     def _create_app(self) -> RedBroker:
         """Create an app with the queues of this backend, without connecting. Raises SettingsError."""
-        options = DEFAULTS | self.options
+        options: dict[str, Any] = DEFAULTS | self.options
         queue_options = {name: options.pop(name) for name in QUEUE_OPTION_NAMES if name in options}
         outbox_alias = options.pop("outbox", None)
         try:
@@ -218,10 +220,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             return result
 
         result = publish_state(signals.task_started, "running")
-        context = [base.TaskContext(task_result=result)] if task.takes_context else []
+        context: list[base.TaskContext[..., Any]] = [base.TaskContext(task_result=result)] if task.takes_context else []
         try:
             return_value = task.call(*context, *result.args, **result.kwargs)
-            value = json.dumps(base.normalize_json(return_value))
+            value = json.dumps(normalize_json(return_value))
             if encode_result(value, str).startswith(b"!"):  # "!" marks a stored error: the value is too large
                 raise ValueError("The return value has more than 1 MiB. Fix: store it, and return its id.")
         except BaseException as error:

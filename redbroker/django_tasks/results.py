@@ -35,7 +35,7 @@ def build_task_result(task: Any, alias: str, call: Mapping[str, Any], job: JobSt
     if job.attempt:
         worker_ids = ["unknown"] * (job.attempt - 1)
         worker_ids.append(attempt.get("worker", "unknown"))
-    result = base.TaskResult(
+    result: base.TaskResult[..., Any] = base.TaskResult(
         task=replace(task, backend=alias, **options),
         id=job.id,
         status=base.TaskResultStatus(state),

@@ -183,8 +183,8 @@ def test_an_invalid_header_starts_a_new_trace(exporter: InMemorySpanExporter, br
 async def test_without_opentelemetry_headers_stay_unchanged(
     monkeypatch: pytest.MonkeyPatch, exporter: InMemorySpanExporter
 ) -> None:
-    for name in tracing.OpenTelemetry._fields:
-        monkeypatch.setitem(sys.modules, f"opentelemetry.{name}", None)
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+    monkeypatch.delitem(sys.modules, "redbroker.client.opentelemetry_api", raising=False)
     tracing.load_opentelemetry.cache_clear()
     try:
         async with service().test() as t:

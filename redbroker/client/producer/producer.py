@@ -34,7 +34,7 @@ from redbroker.client.producer.partition_queue import ProducerState
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactions import EncodedRecord, Transaction, TransactionalSessions
 from redbroker.client.producer.validation import RECORD_OVERHEAD_BYTES, encode_record, measure_headers
-from redbroker.client.tracing import OpenTelemetry, load_for_sending, make_trace_headers, merge_headers
+from redbroker.client.tracing import GetContext, load_for_sending, make_trace_headers, merge_headers
 from redbroker.client.types import EncodedHeaders, Headers, Sent
 from redbroker.engine.reports.service_reporter import Counters, ServiceReporter
 from redbroker.engine.reports.service_reports import Flow
@@ -66,7 +66,7 @@ class Producer:
         self._reservation = self._pool.reservation
         self._rejected_bytes = 0  # size of the record that last raised BufferFullError
         self._blocked_sends = 0  # calls of `send` that wait for buffer space
-        self._tracing: OpenTelemetry | None = None
+        self._tracing: GetContext | None = None
         self._transactional_id = self.config.transactional_id or f"{self.config.client_id}-{uuid4()}"
         self._encoders = (self.config.key_serializer, self.config.value_serializer)
         self._has_serializers = self._encoders != (None, None)

@@ -176,8 +176,8 @@ def _make_event(
     """Return the row for an encoded record. Add the headers with the trace and the event's id, and hash its key."""
     headers = add_after_set_header(headers)
     key, value, headers, _ = encode_record(topic, key, value, headers, encode_key=None, encode_value=None)
-    tracing_api = load_for_sending()
-    trace_headers = make_trace_headers(tracing_api) if tracing_api else ()
+    get_trace_context = load_for_sending()
+    trace_headers = make_trace_headers(get_trace_context) if get_trace_context else ()
     id_header = (HEADER, f"{topic}/{event_id}".encode())
     headers = merge_headers(headers, (*trace_headers, id_header))
     details["headers"] = [(name, None if data is None else data.decode("latin-1")) for name, data in headers]

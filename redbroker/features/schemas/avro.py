@@ -15,7 +15,7 @@ from redbroker.features.schemas.avro_types import Type, parse, reduce_schema
 from redbroker.features.schemas.avro_units import warn_of_no_unit
 from redbroker.features.schemas.avro_writing import PreparerBuilder
 from redbroker.features.schemas.declared import Declared
-from redbroker.features.schemas.libraries import import_library
+from redbroker.features.schemas.libraries import explain_missing_extra
 from redbroker.features.schemas.named import attach_name
 from redbroker.features.schemas.registry import WriterSchema
 from redbroker.features.schemas.schema import Reader, Schema, load_json_text
@@ -67,12 +67,13 @@ class Avro(Schema):
         if schema_json is not None and schema_json[0] == '"':  # only the name of a type, such as "string"
             schema_json = '{"type":' + schema_json + "}"  # as confluent-kafka registers it
         super().__init__(schema_json, subject, register)
-        self._fastavro = import_library("fastavro")
+        with explain_missing_extra():
+            import fastavro
         if schema_json is not None:
             try:
-                self._fastavro.parse_schema(json.loads(schema_json))  # the app's own schema must be flawless
+                fastavro.parse_schema(json.loads(schema_json))  # the app's own schema must be flawless
                 self._type = parse(schema_json)
-                self._reduced_schema = self._fastavro.parse_schema(reduce_schema(self._type))
+                self._reduced_schema = fastavro.parse_schema(reduce_schema(self._type))
                 builder = PreparerBuilder()
                 self._prepare = builder.build(self._type)
                 self._has_choices = builder.has_choices
@@ -89,12 +90,14 @@ class Avro(Schema):
 
     def _write(self, value: Any) -> bytes:
         """Encode a plain value with the app's schema. Raises ValueError if it does not match."""
+        import fastavro
+
         prepared = self._prepare(value)
         if _is_raw_bytes(self._type):
             return bytes(prepared)
         data = BytesIO()
         # The schema from `reduce_schema` wraps the app's type in a record with the one field "value".
-        self._fastavro.schemaless_writer(data, self._reduced_schema, {"value": prepared})
+        fastavro.schemaless_writer(data, self._reduced_schema, {"value": prepared})
         return data.getvalue()
 
     def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
@@ -157,8 +160,10 @@ class Avro(Schema):
 
         With a `record_name`, the result carries this name. Bytes that do not match raise ValueError.
         """
-        read = self._fastavro.schemaless_reader
-        schema = self._fastavro.parse_schema(reduce_schema(writer_type))
+        import fastavro
+
+        read = fastavro.schemaless_reader
+        schema = fastavro.parse_schema(reduce_schema(writer_type))
         check_limits = build_limit_check(writer_type)
 
         def decode(data: bytes) -> Any:

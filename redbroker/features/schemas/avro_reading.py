@@ -9,7 +9,6 @@ from typing import Any, Literal
 from redbroker.features.schemas.avro_types import Type
 from redbroker.features.schemas.avro_units import build_time_converter
 from redbroker.features.schemas.declared import Declared
-from redbroker.features.schemas.libraries import import_library
 from redbroker.features.schemas.named import Branch, attach_name, list_tags
 
 Convert = Callable[[Any], Any]
@@ -368,7 +367,9 @@ def _build_logical_converter(avro_type: Type) -> Convert | None:
         return partial(_decode_decimal, avro_type.definition.get("scale", 0))
     if logical == "fixed-duration":
         return _decode_duration if avro_type.definition["size"] == 12 else None
-    read = import_library("fastavro.read").LOGICAL_READERS.get(logical)
+    from fastavro.read import LOGICAL_READERS
+
+    read = LOGICAL_READERS.get(logical)
     if read is None:
         return None
     return lambda value: read(value, avro_type.definition, None)  # None: no reader's schema

@@ -14,7 +14,6 @@ from uuid import UUID
 from redbroker.base.folded_log import Reminders
 from redbroker.features.schemas.avro_reading import decode_default
 from redbroker.features.schemas.avro_types import Type, format_branch_name
-from redbroker.features.schemas.libraries import import_library
 from redbroker.features.schemas.named import Branch, Named, NamedFields, list_tags
 
 log = logging.getLogger(__name__)
@@ -93,7 +92,9 @@ class PreparerBuilder:
         # partition than its stored records.
         if avro_type.logical == "bytes-decimal" and not self._for_keys:
             return _encode_shortest_decimal
-        return import_library("fastavro.write").LOGICAL_WRITERS.get(avro_type.logical)  # type: ignore[no-any-return]
+        from fastavro.write import LOGICAL_WRITERS
+
+        return LOGICAL_WRITERS.get(avro_type.logical)
 
     def _build_check_and_converter(self, avro_type: Type, label: str) -> tuple[Callable[[Any], bool], Prepare | None]:
         """Return two functions for a type that is no union: one checks a value's Python type, and one converts it.
@@ -172,7 +173,9 @@ def _encode_shortest_decimal(value: Any, definition: dict[str, Any]) -> Any:
     """
     if not isinstance(value, Decimal):
         return value
-    data = import_library("fastavro.write").LOGICAL_WRITERS["bytes-decimal"](value, definition)
+    from fastavro.write import LOGICAL_WRITERS
+
+    data = LOGICAL_WRITERS["bytes-decimal"](value, definition)
     repeats_sign = len(data) > 1 and data[0] == 0xFF and data[1] >= 0x80
     return data[1:] if repeats_sign else data
 

@@ -19,7 +19,7 @@ from redbroker.features.schemas.avro import _is_raw_bytes
 from redbroker.features.schemas.avro_types import Type, parse, reduce_schema
 from redbroker.features.schemas.avro_writing import MismatchError, PreparerBuilder
 from redbroker.features.schemas.json_schema import JsonSchema
-from redbroker.features.schemas.libraries import import_library
+from redbroker.features.schemas.libraries import explain_missing_extra
 from redbroker.features.schemas.protobuf import Protobuf
 from redbroker.features.schemas.protobuf_values import DURATION, TIMESTAMP, build_message
 from redbroker.features.schemas.registry import WriterSchema
@@ -60,7 +60,8 @@ def _encode_avro(root: Type, value: Any) -> bytes:
     prepared = PreparerBuilder().build(root)(_restore_avro(root, value, label="it"))
     if _is_raw_bytes(root):
         return bytes(prepared)
-    fastavro = import_library("fastavro")
+    with explain_missing_extra():
+        import fastavro
     data = BytesIO()
     fastavro.schemaless_writer(data, fastavro.parse_schema(reduce_schema(root)), {"value": prepared})
     return data.getvalue()

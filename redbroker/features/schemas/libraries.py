@@ -1,15 +1,16 @@
-"""Imports the optional libraries of the extra `schemas` when they are first needed."""
+"""Names the extra `schemas` if one of its libraries is missing."""
 
-import importlib
-from typing import Any
+import contextlib
+from collections.abc import Iterator
 
 from redbroker.base.errors import format_install_advice
 
 
-def import_library(name: str) -> Any:
-    """Import a module of the extra `schemas`. Raises ImportError with the command that installs it."""
+@contextlib.contextmanager
+def explain_missing_extra() -> Iterator[None]:
+    """If an import in the block fails, raise ImportError with the command that installs the extra."""
     try:
-        return importlib.import_module(name)
+        yield
     except ImportError as error:
         raise ImportError(
             f"Schemas need further packages ({error}). Fix: {format_install_advice('schemas')}"

@@ -2,9 +2,9 @@
 
 import copy
 import functools
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from redbroker.features.schemas.libraries import import_library
+from redbroker.features.schemas.libraries import explain_missing_extra
 from redbroker.features.schemas.protobuf_files import (
     build_pool,
     decode_file,
@@ -18,6 +18,12 @@ from redbroker.features.schemas.protobuf_limits import UNSET_IN_CLASS, build_lim
 from redbroker.features.schemas.protobuf_values import build_message
 from redbroker.features.schemas.registry import WriterSchema, extract_context
 from redbroker.features.schemas.schema import Reader, Schema
+
+if TYPE_CHECKING:
+    from confluent_kafka.schema_registry import Schema as RegistrySchema
+    from confluent_kafka.schema_registry import SchemaRegistryClient
+    from google.protobuf.descriptor import FileDescriptor
+    from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 __all__ = ["Protobuf", "is_message"]
 
@@ -47,7 +53,8 @@ class Protobuf(Schema):
     def __init__(
         self, message: Any = None, *, subject: str | None = None, register: bool = True, plain_structs: bool = False
     ) -> None:
-        import_library("confluent_kafka.schema_registry.protobuf")  # it also loads the files that are built in
+        with explain_missing_extra():
+            import confluent_kafka.schema_registry.protobuf  # noqa: F401 - it also loads the files that are built in
         if message is not None and not is_message(message):
             raise TypeError(f"{message!r} is no Protobuf message. Fix: pass a class that protoc has generated.")
         self._message = message
@@ -69,7 +76,7 @@ class Protobuf(Schema):
         schema._unset_weight = UNSET_IN_CLASS
         return schema
 
-    def _fetch_prefix(self, client: Any, subject: str) -> bytes:
+    def _fetch_prefix(self, client: SchemaRegistryClient, subject: str) -> bytes:
         """Register the message's .proto file, or look it up, and return the bytes that come before each encoded value.
 
         These are the magic byte, the schema id, and the indexes that say which message of the file the value is.
@@ -78,11 +85,15 @@ class Protobuf(Schema):
         schema = self._build_registry_schema(client, descriptor.file, extract_context(subject))
         return self._fetch_id_prefix(client, subject, schema) + encode_path(descriptor)
 
-    def _build_registry_schema(self, client: Any, file: Any, context: str) -> Any:
+    def _build_registry_schema(
+        self, client: SchemaRegistryClient, file: FileDescriptor, context: str
+    ) -> RegistrySchema:
         """Return the registry's schema for a file, after registering or looking up the files that it imports.
 
         The subject of an imported file is its name, in the registry's `context`.
         """
+        from confluent_kafka import schema_registry
+
         references = []
         for dependency in file.dependencies:
             if dependency.name.startswith(BUILT_IN):
@@ -91,8 +102,8 @@ class Protobuf(Schema):
             subject = context + dependency.name
             self._fetch_id_prefix(client, subject, schema)  # called only to register the imported file
             version = client.lookup_schema(subject, schema).version
-            references.append(self._package.SchemaReference(dependency.name, subject, version))
-        return self._package.Schema(encode_file(file), self._format, references)
+            references.append(schema_registry.SchemaReference(dependency.name, subject, version))
+        return schema_registry.Schema(encode_file(file), self._format, references)
 
     def _write(self, value: Any) -> bytes:
         """Encode a message, or a plain value with its fields."""
@@ -119,7 +130,7 @@ class Protobuf(Schema):
         """Return a list with the name of the app's message, or None if the app has no class and reads all messages."""
         return None if self._message is None else [self._message.DESCRIPTOR.name]
 
-    def _parse_file(self, written: WriterSchema) -> Any:
+    def _parse_file(self, written: WriterSchema) -> FileDescriptorProto:
         """Return the descriptor of the writer's .proto file.
 
         Some registries cannot return the compiled descriptor, but only the file's source. Then the result has only the
@@ -141,6 +152,8 @@ class Protobuf(Schema):
         If the app has passed a message class, values are decoded to that class, and a value of a message type with
         another name raises ValueError. Otherwise the classes are generated from the `written` schema.
         """
+        from google.protobuf.message_factory import GetMessageClass
+
         file = self._parse_file(written)
         pool = None
         if self._message is None:
@@ -154,7 +167,7 @@ class Protobuf(Schema):
             if pool is not None:  # the app has no class
                 full_name = ".".join(part for part in (file.package, *names) if part)
                 descriptor = pool.FindMessageTypeByName(full_name)
-                message_class = import_library("google.protobuf.message_factory").GetMessageClass(descriptor)
+                message_class = GetMessageClass(descriptor)
                 return _build_decoder(message_class)
             if names[-1] != self._message.DESCRIPTOR.name:
                 raise ValueError(f"it is the message {names[-1]}, not {self._message.DESCRIPTOR.name}")

@@ -5,10 +5,14 @@ A path has one index for each level: (2, 0) is the first message that is nested 
 
 import base64
 import re
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from redbroker.features.schemas.libraries import import_library
 from redbroker.wire.record_set import read_varint, to_varint
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor, FileDescriptor
+    from google.protobuf.descriptor_pb2 import FileDescriptorProto
+    from google.protobuf.descriptor_pool import DescriptorPool
 
 DEPTH_MAX = 100
 BLOCKS = re.compile(
@@ -17,25 +21,26 @@ BLOCKS = re.compile(
 """In a .proto file: comments, strings, the start of a message, and other braces."""
 
 
-def encode_file(file: Any) -> str:
+def encode_file(file: FileDescriptor) -> str:
     """Return the descriptor of a file in base64, as the registry has it with `format=serialized`."""
     return base64.b64encode(file.serialized_pb).decode()
 
 
-def decode_file(encoded: str, name: str) -> Any:
+def decode_file(encoded: str, name: str) -> FileDescriptorProto:
     """Decode base64 to a `FileDescriptorProto`, and give it this name. Raises ValueError if it is not base64."""
-    file_class = import_library("google.protobuf.descriptor_pb2").FileDescriptorProto
-    file = file_class.FromString(base64.b64decode(encoded, validate=True))
+    from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
+    file = FileDescriptorProto.FromString(base64.b64decode(encoded, validate=True))
     file.name = name
     return file
 
 
-def parse_outline(source: str) -> Any:
+def parse_outline(source: str) -> FileDescriptorProto:
     """Parse the source of a .proto file to a `FileDescriptorProto` with only the names and nesting of its messages."""
     file = decode_file(encoded="", name="")  # an empty descriptor
     # One entry for the file and for each open `{`: the list to which the messages in that block are added, or None if
     # the block is no message (an enum, for example). Comments and strings also match BLOCKS, but fill neither group.
-    open_blocks = [file.message_type]
+    open_blocks: list[Any] = [file.message_type]
     for message_name, brace in BLOCKS.findall(source):
         if message_name:
             message = open_blocks[-1].add(name=message_name)
@@ -47,13 +52,14 @@ def parse_outline(source: str) -> Any:
     return file
 
 
-def build_pool(file: Any, imported_files: dict[str, Any]) -> Any:
+def build_pool(file: FileDescriptorProto, imported_files: dict[str, FileDescriptorProto]) -> DescriptorPool:
     """Build a descriptor pool with a file and all that it imports: from `imported_files`, or else built-in files."""
-    descriptor_pool = import_library("google.protobuf.descriptor_pool")
+    from google.protobuf import descriptor_pool
+
     pool = descriptor_pool.DescriptorPool()
     added_names = set()
 
-    def add_with_imports(importer: Any) -> None:
+    def add_with_imports(importer: FileDescriptorProto) -> None:
         added_names.add(importer.name)
         for name in importer.dependency:
             if name in added_names:
@@ -69,7 +75,7 @@ def build_pool(file: Any, imported_files: dict[str, Any]) -> Any:
     return pool
 
 
-def resolve_path(file: Any, path: tuple[int, ...]) -> list[str]:
+def resolve_path(file: FileDescriptorProto, path: tuple[int, ...]) -> list[str]:
     """Return the names of the nested messages that `path` selects in a .proto file, the outermost first.
 
     The path has an index for each level: (2, 0) is the first message inside the file's third message. Raises ValueError
@@ -85,7 +91,7 @@ def resolve_path(file: Any, path: tuple[int, ...]) -> list[str]:
     return names
 
 
-def encode_path(descriptor: Any) -> bytes:
+def encode_path(descriptor: Descriptor) -> bytes:
     """Encode which message of its .proto file `descriptor` is, as Confluent's serializers do after the schema id.
 
     The path has an index for each level: (2, 0) is the first message inside the file's third message. It is encoded as

@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from redbroker.base.folded_log import Reminders
-from redbroker.features.schemas.libraries import import_library
 
 log = logging.getLogger(__name__)
 reminders = Reminders(log)
@@ -74,7 +73,9 @@ def build_message(descriptor: Any, plain: Any, plain_structs: bool = False) -> A
 
 def _build_from_content(descriptor: Any, content: Any) -> Any:
     """Convert a dict to a `Struct`, or any other iterable to a `ListValue`, as the constructors of messages do."""
-    message = import_library("google.protobuf.message_factory").GetMessageClass(descriptor)()
+    from google.protobuf.message_factory import GetMessageClass
+
+    message: Any = GetMessageClass(descriptor)()
     is_mapping = isinstance(content, Mapping)
     if descriptor.full_name == STRUCT and is_mapping:
         fill = message.update
@@ -91,8 +92,10 @@ def _build_from_content(descriptor: Any, content: Any) -> Any:
 
 def _build_from_fields(descriptor: Any, plain: Any, plain_structs: bool) -> Any:
     """Convert a plain value to a message. `plain_structs` says which one form a `Struct` or `ListValue` must have."""
+    from google.protobuf.message_factory import GetMessageClass
+
     type_name = descriptor.full_name
-    message_class = import_library("google.protobuf.message_factory").GetMessageClass(descriptor)
+    message_class: Any = GetMessageClass(descriptor)  # its methods depend on the type
     if isinstance(plain, message_class):
         return plain
     if type_name == TIMESTAMP and isinstance(plain, datetime):

@@ -11,11 +11,14 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
-from redbroker.features.schemas.libraries import import_library
+from redbroker.features.schemas.libraries import explain_missing_extra
 from redbroker.settings.config import Settings, SettingsError
+
+if TYPE_CHECKING:
+    from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
 
 LOGIN = re.compile(r"\A([^/]*://)(.*)@")
 NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)
@@ -58,14 +61,15 @@ class WriterSchema(NamedTuple):
 
 
 @cache
-def import_client_library() -> Any:
-    """Import and return the package of Confluent's client.
+def import_client_library() -> None:
+    """Import Confluent's client. Raises ImportError, with the fix, if it is not installed.
 
     This creates one client, so that the first request need not import further modules during its timeout.
     """
-    package = import_library("confluent_kafka.schema_registry")
-    with package.SchemaRegistryClient({"url": "http://127.0.0.1", "ssl.ca.location": False}):  # it does not connect
-        return package
+    with explain_missing_extra():
+        from confluent_kafka.schema_registry import SchemaRegistryClient
+    with SchemaRegistryClient({"url": "http://127.0.0.1", "ssl.ca.location": False}):  # it does not connect
+        pass
 
 
 def get_mock_client(url: str | None = None) -> Any:
@@ -75,8 +79,10 @@ def get_mock_client(url: str | None = None) -> Any:
     """
     if url in MOCKS:
         return MOCKS[url]
+    with explain_missing_extra():
+        from confluent_kafka.schema_registry import SchemaRegistryClient
     config = {"url": "mock://", "ssl.ca.location": False}  # otherwise each one loads all CA certificates
-    client = import_library("confluent_kafka.schema_registry").SchemaRegistryClient.new_client(config)
+    client = SchemaRegistryClient.new_client(config)
     if url is None:
         return client
     return MOCKS.setdefault(url, client)  # another thread may have been faster
@@ -172,23 +178,24 @@ class Registry:
         raise outages[0] if outages else errors[0]
 
     @contextlib.contextmanager
-    def _open_client(self, config: dict[str, Any]) -> Iterator[Any]:
+    def _open_client(self, config: dict[str, Any]) -> Iterator[SchemaRegistryClient]:
         """Yield a `SchemaRegistryClient`. Each exception in the block becomes `RejectedError` or `UnavailableError`."""
-        package = import_library("confluent_kafka.schema_registry")
+        with explain_missing_extra():
+            from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
         try:
             if self.mock is not None or self.name.startswith("mock://"):
                 yield self.mock or get_mock_client(self.name)
             else:
-                with package.SchemaRegistryClient(config) as client:
+                with SchemaRegistryClient(config) as client:
                     yield client
         except RejectedError, UnavailableError:
             raise
-        except package.SchemaRegistryError as error:
+        except SchemaRegistryError as error:
             raise self._translate_error(error) from None
         except Exception as error:
             raise self.make_unavailable_error(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS_MAX]}") from None
 
-    def _translate_error(self, error: Any) -> Exception:
+    def _translate_error(self, error: SchemaRegistryError) -> Exception:
         """Return the `RejectedError` or `UnavailableError` for an HTTP error of Confluent's client.
 
         An error counts as a rejection only if it has one of the registry's own error codes. Anything else, such as a
@@ -219,7 +226,7 @@ class Registry:
             raise UnreadableError("it has rules that change values, such as encryption. These are not supported")
         if schema.schema_type == "PROTOBUF":
 
-            def fetch_serialized(client: Any) -> WriterSchema:
+            def fetch_serialized(client: SchemaRegistryClient) -> WriterSchema:
                 """Request the compiled form of the schema and its references, because only protoc reads the source."""
                 serialized = _fetch_by_id(client, schema_id, subject, schema_format="serialized")
                 return _fetch_with_references(client, serialized, context, schema_format="serialized")
@@ -236,7 +243,9 @@ class Registry:
         except RejectedError as error:
             raise UnreadableError(f"a schema that it refers to is missing: {error}. Fix: restore it") from None
 
-    def _find_schema(self, schema_id: int | str, subject: str | None, client: Any) -> tuple[Any, str | None]:
+    def _find_schema(
+        self, schema_id: int | str, subject: str | None, client: SchemaRegistryClient
+    ) -> tuple[Any, str | None]:
         """Request a schema in `subject`, and if it is not there, in the whole context of that subject.
 
         The second attempt is needed because producers can name subjects after the record instead of the topic. Returns
@@ -245,6 +254,8 @@ class Registry:
         If it is not found, this raises the client's 404 error. But if the registry has no schemas at all, it has lost
         its data or is the wrong one, and this raises `UnavailableError`.
         """
+        from confluent_kafka.schema_registry import SchemaRegistryError
+
         candidates = [subject]
         context = extract_context(subject or "") or None
         if context != subject:
@@ -252,7 +263,7 @@ class Registry:
         for candidate in candidates:
             try:
                 return _fetch_by_id(client, schema_id, candidate), candidate
-            except import_library("confluent_kafka.schema_registry").SchemaRegistryError as error:
+            except SchemaRegistryError as error:
                 if error.http_status_code != 404:
                     raise
                 not_found_error = error
@@ -286,7 +297,9 @@ def create_app_registry(settings: Settings, *, under_test: bool) -> Registry:
     return Registry(url, timeout_s, get_mock_client(url) if is_mock else None)
 
 
-def _fetch_by_id(client: Any, schema_id: int | str, subject: str | None, schema_format: str | None = None) -> Any:
+def _fetch_by_id(
+    client: SchemaRegistryClient, schema_id: int | str, subject: str | None, schema_format: str | None = None
+) -> Any:
     """Request a schema by its number, or by its GUID if the id is a string. A GUID needs no subject."""
     if isinstance(schema_id, int):
         schema = client.get_schema(schema_id, subject, schema_format)
@@ -308,7 +321,9 @@ def _changes_values(schema: Any) -> bool:
     )
 
 
-def _fetch_with_references(client: Any, root: Any, root_context: str, schema_format: str | None = None) -> WriterSchema:
+def _fetch_with_references(
+    client: SchemaRegistryClient, root: Any, root_context: str, schema_format: str | None = None
+) -> WriterSchema:
     """Request all schemas that `root` refers to, also indirectly, and return `root` together with them.
 
     A context is a namespace of subjects in the registry, such as `:.shop:`. A reference is looked up in the context of

@@ -4,10 +4,14 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from redbroker.base.text_files import NotUtf8Error, decode_text
 from redbroker.features.schemas.registry import WriterSchema, import_client_library
+
+if TYPE_CHECKING:
+    from confluent_kafka.schema_registry import Schema as RegistrySchema
+    from confluent_kafka.schema_registry import SchemaRegistryClient
 
 Reader = Callable[[bytes], Any]
 """Decodes what follows the magic byte and the id."""
@@ -24,7 +28,7 @@ class Schema(ABC):
     def __init__(self, text: str | None, subject: str | None, register: bool) -> None:
         if subject is not None and not (isinstance(subject, str) and subject):
             raise ValueError(f"subject = {subject!r} is wrong. Fix: pass a name, such as 'orders-value'.")
-        self._package = import_client_library()
+        import_client_library()
         self._text = text
         self._subject = subject
         self._register = register
@@ -34,11 +38,13 @@ class Schema(ABC):
         """The full name of the Protobuf message, if the schema was declared with one."""
         return None
 
-    def _fetch_prefix(self, client: Any, subject: str) -> bytes:
+    def _fetch_prefix(self, client: SchemaRegistryClient, subject: str) -> bytes:
         """Register the schema, or look it up. Return the magic byte and id that come before each encoded value."""
-        return self._fetch_id_prefix(client, subject, self._package.Schema(self._text, self._format))
+        from confluent_kafka import schema_registry
 
-    def _fetch_id_prefix(self, client: Any, subject: str, schema: Any) -> bytes:
+        return self._fetch_id_prefix(client, subject, schema_registry.Schema(self._text, self._format))
+
+    def _fetch_id_prefix(self, client: SchemaRegistryClient, subject: str, schema: RegistrySchema) -> bytes:
         """Register a schema under a subject, or only look it up, and return the magic byte 0 with its id. It blocks."""
         if self._register:
             schema_id = client.register_schema(subject, schema)

@@ -9,7 +9,7 @@ import weakref
 from typing import Any
 
 from sqlalchemy import URL, Connection, Engine
-from sqlalchemy.orm import Mapper, Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction
 
 from redbroker.client.config import warn_once
 from redbroker.features.outbox.with_sqlalchemy.internals import (
@@ -184,7 +184,7 @@ def _choose_any_connection(session: Session, url: URL) -> Connection:
     return session.connection(bind_arguments={"bind": next(matching_binds, binds[0])})
 
 
-def _ask_for_bind(session: Session, **arguments: Mapper[Any]) -> Bind | None:
+def _ask_for_bind(session: Session, **arguments: Any) -> Bind | None:
     """Return the result of `get_bind`, or None if it has none. That of a subclass can then raise anything."""
     with contextlib.suppress(Exception):
         return session.get_bind(**arguments)

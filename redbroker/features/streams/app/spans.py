@@ -11,10 +11,10 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.client import tracing
-from redbroker.client.tracing import OpenTelemetry
 from redbroker.features.streams.run.batch_size import TooManyResults
 
 if TYPE_CHECKING:
+    from redbroker.client.opentelemetry_api import OpenTelemetry
     from redbroker.client.types import ConsumerRecord
     from redbroker.features.streams.run.tasks.inputs import Run
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from confluent_kafka.schema_registry import Schema
 
 from redbroker import (
     Avro,
@@ -111,7 +112,7 @@ async def test_old_and_new_schemas_are_side_by_side_and_others_are_undecodable()
         new = avro_bytes(
             client, {"note": "", "id": 2, "currency": "USD"}, record(note="string", id="int", currency="string")
         )
-        json_id = client.register_schema("other", schema._package.Schema("{}", "JSON"))
+        json_id = client.register_schema("other", Schema("{}", "JSON"))
         bad = {
             b'{"id": 1}': "does not begin with the magic byte 0 and a schema id",
             b"\0\0": "does not begin with the magic byte",
