@@ -4,6 +4,7 @@ import ast
 import importlib.util
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
@@ -97,10 +98,29 @@ def test_the_core_names_no_module_of_a_feature() -> None:
     assert not [ids(path) for path in files if re.search(r'redbroker\.features|/ "features"', path.read_text())]
 
 
+def find_libraries_imported_by_name(code: str) -> set[str]:
+    """Return the libraries that the code imports with a call, and whose name it spells out."""
+    packages = re.findall(r"""\b(?:import_module|import_late|LateModule|__import__)\(\s*f?["'](\w+)[."']""", code)
+    return set(packages) - {*OURS, *sys.stdlib_module_names}
+
+
+@for_each([path for path in MODULES if path.relative_to(ROOT).parts[0] in ("redbroker", "workers")])
+def test_libraries_are_imported_with_import_statements(path: Path) -> None:
+    """The type checker cannot see through `import_module`. That is only for names that are data."""
+    assert not find_libraries_imported_by_name(path.read_text())
+
+
+def test_the_rule_finds_each_way_to_import_a_library_by_name() -> None:
+    wrong = ['import_module("re2")', 'importlib.import_module(f"django.{name}")', 'LateModule("sqlalchemy.orm")']
+    assert all(map(find_libraries_imported_by_name, wrong))
+    assert not find_libraries_imported_by_name('import_module(name), import_module(f"redbroker.cli.{name}")')
+
+
 INTERNALS = {
     "redbroker/app/calls/django_connections.py": "django",
     "redbroker/app/calls/log_fields.py": "logging",
-    "redbroker/features/outbox/sqlalchemy_internals.py": "sqlalchemy, aiosqlite, pg8000",
+    "redbroker/features/outbox/drivers.py": "aiosqlite, pg8000, psycopg",
+    "redbroker/features/outbox/with_sqlalchemy/internals.py": "sqlalchemy",
     "redbroker/base/python_internals.py": "asyncio, atexit, concurrent.futures",
     "redbroker/broker/http/server.py": "uvicorn",
     "redbroker/client/tracing.py": "opentelemetry",
@@ -156,9 +176,9 @@ def private_names_of_others(nodes: list[ast.AST], ours: set[str]) -> set[str]:
                 ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
             ) if name.startswith("_") and (name not in ours or ast.unparse(owner).partition(".")[0] in foreign):
                 found.add(name)
-            case ast.Call(
-                ast.Name("import_library" | "import_module") | ast.Attribute(), [ast.Constant(str(name))]
-            ) if re.fullmatch(r"\w+(\.\w+)+", name):
+            case ast.Call(ast.Name("import_module") | ast.Attribute(), [ast.Constant(str(name))]) if re.fullmatch(
+                r"\w+(\.\w+)+", name
+            ):
                 found.update(name.split("."))
     return {name for name in found - DOCUMENTED if PRIVATE.fullmatch(name)}
 
@@ -181,7 +201,7 @@ def test_the_rule_finds_each_way_to_use_a_private_name() -> None:
         "from fastavro._read_py import read",
         "from fastavro import _read_py",
         "import anyio._backends",
-        "import_library('fastavro._read_py')",
+        "import_module('fastavro._read_py')",
         "loop._ready",
         "getattr(loop, '_ready', None)",
     ]

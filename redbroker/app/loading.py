@@ -50,7 +50,9 @@ def _import_from_current_folder(module_name: str) -> ModuleType:
     if sys.path[:1] != [os.getcwd()]:
         sys.path.insert(0, os.getcwd())
     if os.environ.get("DJANGO_SETTINGS_MODULE"):
-        import_module("django").setup()
+        import django
+
+        django.setup()
     try:
         return import_module(module_name)
     except ModuleNotFoundError as error:

@@ -11,7 +11,6 @@ import shlex
 import signal
 import socket
 import time
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 import anyio
@@ -112,8 +111,10 @@ def preload_worker(settings: Settings) -> None:
     preload(settings, EXTENSIONS)
     preload_reading()
     if settings.http_port is not None:  # slow imports, which other workers do not need
-        for name in ("redbroker.broker.http.server", "redbroker.console.hosting.proxy", "prometheus_client"):
-            import_module(name)
+        import prometheus_client  # noqa: F401
+
+        from redbroker.broker.http import server  # noqa: F401
+        from redbroker.console.hosting import proxy  # noqa: F401
 
 
 class Signals:

@@ -50,10 +50,10 @@ def load_opentelemetry() -> OpenTelemetry | None:
     """Return OpenTelemetry's API; None if it is not installed. Clients import it before they connect."""
     try:
         with IMPORT_LOCK:
-            from redbroker.client.opentelemetry_api import OpenTelemetry
+            from redbroker.client.opentelemetry_api import Modules
     except ImportError:
         return None
-    return OpenTelemetry()
+    return Modules
 
 
 def load_for_sending() -> GetContext | None:

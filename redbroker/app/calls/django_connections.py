@@ -9,9 +9,12 @@ import asyncio
 import logging
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.periodic import repeat
+
+if TYPE_CHECKING:
+    from django.db.utils import ConnectionHandler
 
 log = logging.getLogger(__name__)
 
@@ -110,9 +113,11 @@ def forget_connections() -> list[Any]:
     connections that the parent still uses.
     """
     connections = _get_connections()
-    inherited = connections.all(initialized_only=True) if connections else []
-    for connection in inherited:
-        del connections[connection.alias]
+    inherited: list[object] = []
+    if connections is not None:
+        for connection in connections.all(initialized_only=True):
+            inherited.append(connection)
+            del connections[connection.alias]
     postgresql = getattr(sys.modules.get("django.db.backends.postgresql.base"), "DatabaseWrapper", None)
     pools = getattr(postgresql, "_connection_pools", {})
     inherited = [*inherited, *pools.values()]
@@ -170,10 +175,11 @@ def _list_idle_connections() -> list[Any]:
     return [connection for connection in connections.all(initialized_only=True) if not connection.in_atomic_block]
 
 
-def _get_connections() -> Any:
+def _get_connections() -> ConnectionHandler | None:
     """Return Django's connections, or None if this process does not use Django with a database."""
-    django_db = sys.modules.get("django.db")
-    django_conf = sys.modules.get("django.conf")
-    if django_db is None or django_conf is None or not django_conf.settings.configured:
+    if not uses_django():
         return None
-    return django_db.connections
+    import django.conf
+    import django.db
+
+    return django.db.connections if django.conf.settings.configured else None

@@ -1,7 +1,7 @@
 """Gives each attempt its own scope of Sentry, as Sentry's integrations do for each web request.
 
 Sentry keeps the user, tags and breadcrumbs in a mutable scope, which all copies of the context variables share.
-This module never imports Sentry, and does nothing unless the program has initialised it.
+This module does nothing, and does not load Sentry, unless the program has initialised it.
 """
 
 import contextlib
@@ -13,19 +13,20 @@ from typing import Any
 SENTRY_MODULE = "sentry_sdk"
 
 
-def find_sentry() -> Any:
-    """Return the module `sentry_sdk` if the program has initialised it. Else return None."""
+def uses_sentry() -> bool:
+    """Return whether the program has imported and initialised Sentry."""
     sentry = sys.modules.get(SENTRY_MODULE)
     # The function is missing while another thread imports the module.
-    if sentry is not None and hasattr(sentry, "is_initialized") and sentry.is_initialized():
-        return sentry
-    return None
+    return sentry is not None and hasattr(sentry, "is_initialized") and bool(sentry.is_initialized())
 
 
-def fork_scope() -> AbstractContextManager[Any]:
+def fork_scope() -> AbstractContextManager[object]:
     """Return a block that has a copy of the current scope."""
-    sentry = find_sentry()
-    return contextlib.nullcontext() if sentry is None else sentry.isolation_scope()
+    if not uses_sentry():
+        return contextlib.nullcontext()
+    import sentry_sdk
+
+    return sentry_sdk.isolation_scope()
 
 
 def is_scope(value: object) -> bool:
@@ -35,23 +36,25 @@ def is_scope(value: object) -> bool:
 
 def read_scope() -> dict[str, Any]:
     """Return what the current scope would add to an event. A scope itself often cannot be pickled."""
-    sentry = find_sentry()
-    if sentry is None:
+    if not uses_sentry():
         return {}
-    scope = sentry.Scope.get_isolation_scope().fork()
-    scope.update_from_scope(sentry.Scope.get_current_scope())
-    event: dict[str, Any] = {}
+    import sentry_sdk
+
+    scope = sentry_sdk.Scope.get_isolation_scope().fork()
+    scope.update_from_scope(sentry_sdk.Scope.get_current_scope())
+    event: Any = {}  # Sentry's `Event`, a TypedDict
     contextvars.Context().run(scope.apply_to_event, event, {})  # the scope's event processors expect real events
     event.get("contexts", {}).pop("trace", None)
-    return event
+    return dict(event)
 
 
 def write_scope(event: dict[str, Any]) -> None:
     """Put what `read_scope` has returned in another process into the current scope."""
-    sentry = find_sentry()
-    if sentry is None or not event:
+    if not uses_sentry() or not event:
         return
-    scope = sentry.Scope.get_isolation_scope()
+    import sentry_sdk
+
+    scope = sentry_sdk.Scope.get_isolation_scope()
     scope.set_user(event.get("user"))
     for name, value in event.get("tags", {}).items():
         scope.set_tag(name, value)

@@ -3,7 +3,6 @@
 import logging
 import os
 import sys
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -23,8 +22,9 @@ def set_up_django(declared: Declarations) -> None:
     settings_name = os.environ.get("DJANGO_SETTINGS_MODULE")
     if not settings_name or settings_name in _failed_settings or find_spec("django") is None:
         return
-    registry = import_module("django.apps").apps
-    if registry.ready or registry.loading:
+    from django.apps import apps
+
+    if apps.ready or apps.loading:
         return
     is_required = not (declared.has_work or declared.hooks.process)
     _register_main_module()
@@ -42,9 +42,11 @@ def set_up_django(declared: Declarations) -> None:
 
 def _set_up_and_keep_loggers() -> None:
     """Set up Django. Existing loggers stay enabled, as they would if Django had been set up before their import."""
+    import django
+
     enabled_loggers = [logger for logger in list_loggers() if not logger.disabled]
     try:
-        import_module("django").setup()
+        django.setup()
     finally:
         for logger in enabled_loggers:
             logger.disabled = False

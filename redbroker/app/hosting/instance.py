@@ -13,7 +13,6 @@ import logging
 import time
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.django_connections import SHARED_CONNECTIONS, uses_django
@@ -33,7 +32,7 @@ from redbroker.app.topics.creation import AppTopics
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import KafkaError
-from redbroker.base.late_module import LateModule, import_now
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.client.connection import preload_for_reading
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
@@ -50,13 +49,11 @@ if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.handlers.runner import SubscriptionRunner
-    from redbroker.app.hosting import declarer, restarts
+    from redbroker.app.hosting.declarer import Declarer
+    from redbroker.app.hosting.restarts import RestartableRunner
     from redbroker.app.wiring.connection import Connection
     from redbroker.base.progress import DueStep
     from redbroker.client.types import ConsumerRecord
-else:
-    declarer = LateModule("redbroker.app.hosting.declarer")
-    restarts = LateModule("redbroker.app.hosting.restarts")
 
 
 log = logging.getLogger(__name__)
@@ -100,7 +97,7 @@ class Instance:
         self.owns_event_loop = False  # true in `app.run()`
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
-        self._restartable_runners: list[restarts.RestartableRunner] = []
+        self._restartable_runners: list[RestartableRunner] = []
         self._stopped_runners: list[Runner] = []  # for the last report to the map of services
         self._storage_outage = StorageOutage(lambda: self.connection.engine)
         self._sending_watch = StallWatch("The app", self._list_due_sends, self._storage_outage, connection._troubles)
@@ -109,7 +106,7 @@ class Instance:
         self.is_lifespan = False  # of a web framework
         self._started_s = 0.0
         self._has_begun_work = False
-        self._declarer: declarer.Declarer | None = None
+        self._declarer: Declarer | None = None
         self._may_declare_types = False
         self.restarts_failed_runners = False  # otherwise the caller watches the supervisor
         self.on_prepared: Callable[[], object] = lambda: None  # topics and groups exist, and no hook has run
@@ -433,13 +430,15 @@ class Instance:
         if self.under_test:
             return
         if self._declarer is None:
+            with IMPORT_LOCK:
+                from redbroker.app.hosting.declarer import Declarer
             groups = {flow.group for flow in self._list_declared_reads()}
             if self._declared.has_streams:
                 groups.add(self._declared.application_id)
             if self.only_sends:
                 groups.clear()
             reporter = self.producer._reporter
-            self._declarer = declarer.Declarer(self._declared, self.connection, reporter, self.service_name, groups)
+            self._declarer = Declarer(self._declared, self.connection, reporter, self.service_name, groups)
         self._declarer.look(flows)
 
     def _list_declared_reads(self) -> list[Flow]:
@@ -485,11 +484,13 @@ class Instance:
     def _start_work(self, stack: contextlib.AsyncExitStack) -> None:
         """Start the runners, unless the instance only sends, and log what it works on. `stack` stops them."""
         if not self.only_sends:
+            from redbroker.app.hosting.restarts import wait_for_positions
+
             for part in self._parts:
                 stack.push_async_callback(part.after_runners)
             stack.push_async_callback(self.stop_runners)
             self.start_runners()
-            stack.push_async_callback(restarts.wait_for_positions, self._restartable_runners)
+            stack.push_async_callback(wait_for_positions, self._restartable_runners)
         self._has_begun_work = True
         self._log_work(only_sends=self.only_sends)
 
@@ -575,14 +576,17 @@ class Instance:
         An import blocks the event loop, so call this before the first connection and its timeouts. Streams and the
         outbox import their runners when they are declared.
         """
-        import_now(restarts)
-        if self._is_service and not self.under_test:
-            import_now(declarer)
+        with IMPORT_LOCK:
+            from redbroker.app.hosting import restarts  # noqa: F401
+
+            if self._is_service and not self.under_test:
+                from redbroker.app.hosting import declarer  # noqa: F401
         if self._declared.subscriptions:
-            import_module("redbroker.app.handlers.runner")
-            import_module("redbroker.app.handlers.start.orphaned_retries")
+            from redbroker.app.handlers import runner  # noqa: F401
+            from redbroker.app.handlers.start import orphaned_retries  # noqa: F401
+
             if not is_kafka(self.connection.settings.storage_url):
-                import_module("re2")  # the engine finds the retry topics of each handler with a pattern
+                import re2  # noqa: F401 - the engine finds the retry topics of each handler with a pattern
         for part in self._parts:
             part.import_runners()
 
@@ -603,9 +607,10 @@ class Instance:
 
     def _run_runners(self, factories: list[Callable[[], Runner]]) -> None:
         """Create a runner with each factory, and run it and its watch for stalls."""
+        from redbroker.app.hosting.restarts import RestartableRunner
+
         self._restartable_runners = [
-            restarts.RestartableRunner(make_runner, self._storage_outage, self.connection._troubles)
-            for make_runner in factories
+            RestartableRunner(make_runner, self._storage_outage, self.connection._troubles) for make_runner in factories
         ]
         for restartable in self._restartable_runners:
             work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()

@@ -12,7 +12,7 @@ from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
 from redbroker.base.durations import StartTime
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.late_module import LateModule
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.delivery import WHOLE_BATCH, BatchResult, Delivery
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
@@ -22,10 +22,8 @@ from redbroker.client.types import EncodedHeaders
 from redbroker.wire.records import HEADER_BYTES
 
 if TYPE_CHECKING:
-    from redbroker.client.producer import delayed_queue
+    from redbroker.client.producer.delayed_queue import DelayedQueue
     from redbroker.engine.metadata.topic import Topic
-else:
-    delayed_queue = LateModule("redbroker.client.producer.delayed_queue")
 
 
 RETRY_DELAY_S = 0.1
@@ -41,7 +39,7 @@ class TopicQueues:
 
     def __init__(self, state: ProducerState, topic: Topic, previous: TopicQueues | None = None) -> None:
         kept_queues: list[PartitionQueue] = []
-        self._delayed_queues: dict[int, delayed_queue.DelayedQueue] = {}  # by partition
+        self._delayed_queues: dict[int, DelayedQueue] = {}  # by partition
         if previous is not None and previous.topic.id == topic.id:
             kept_queues = previous._queues[: topic.partitions]
             self._delayed_queues = previous._delayed_queues
@@ -98,10 +96,12 @@ class TopicQueues:
         """Reserve buffer space in the open batch of the partition that now gets the records without a key."""
         self._sticky.reserve()
 
-    def _find_delayed_queue(self, partition: int) -> delayed_queue.DelayedQueue:
+    def _find_delayed_queue(self, partition: int) -> DelayedQueue:
         """Return the queue for the delayed events of a partition. It is created if there is none."""
         if partition not in self._delayed_queues:
-            self._delayed_queues[partition] = delayed_queue.create_queue(self._state, self.topic, partition)
+            with IMPORT_LOCK:
+                from redbroker.client.producer.delayed_queue import create_queue
+            self._delayed_queues[partition] = create_queue(self._state, self.topic, partition)
         return self._delayed_queues[partition]
 
     def _require_queue(self, partition: Any, key: Any, value: Any, headers: EncodedHeaders) -> PartitionQueue:

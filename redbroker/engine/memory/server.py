@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from redbroker.base.errors import format_install_advice
-from redbroker.engine.memory.unmocked import real_redis_py
+from redbroker.engine.redis.unmocked import real_redis_py
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Argument
 

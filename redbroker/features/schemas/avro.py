@@ -162,7 +162,7 @@ class Avro(Schema):
         """
         import fastavro
 
-        read = fastavro.schemaless_reader
+        read: Callable[..., Any] = fastavro.schemaless_reader
         schema = fastavro.parse_schema(reduce_schema(writer_type))
         check_limits = build_limit_check(writer_type)
 

@@ -15,11 +15,11 @@ from referencing import Registry
 def build_validator(definition: Any) -> Validator:
     """Return the validator for a parsed JSON Schema. Raises ValueError if the schema is wrong."""
     try:
-        validator_class = validators.validator_for(definition)
+        validator_class: Any = validators.validator_for(definition)  # `Validator` lacks `format_checker` below
         # Of all formats, check only that the schema's patterns compile, with the engine that will run them.
         format_checker = FormatChecker(formats=())
         register_regex_check = format_checker.checks("regex", raises=re.error)
-        register_regex_check(lambda pattern: not isinstance(pattern, str) or _compile_pattern(pattern))
+        register_regex_check(lambda pattern: not isinstance(pattern, str) or bool(_compile_pattern(pattern)))
         validator_class.check_schema(definition, format_checker=format_checker)
     except Exception as error:
         reason = getattr(error, "message", error)
@@ -28,7 +28,8 @@ def build_validator(definition: Any) -> Validator:
         # With "$schema", a `$ref` to the root would make jsonschema switch back to its standard validator class,
         # which lacks the replaced checks below.
         definition.pop("$schema", None)
-    validator_class = validators.extend(validator_class, _build_keyword_checks(validator_class.VALIDATORS))
+    keyword_checks = _build_keyword_checks(validator_class.VALIDATORS)
+    validator_class = validators.extend(validator_class, keyword_checks)  # type: ignore[no-untyped-call]
     empty_registry = Registry[Any]()  # the default one would download each `$ref`
     validator: Validator = validator_class(definition, registry=empty_registry)
     return validator

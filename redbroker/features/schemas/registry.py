@@ -343,7 +343,7 @@ def _fetch_with_references(
                 raise UnreadableError(f"it has more than {REFERENCES_MAX:,} references")
             subject = reference.subject if extract_context(reference.subject) else context + reference.subject
             include_deleted = True
-            referenced = client.get_version(subject, reference.version, include_deleted, schema_format).schema
+            referenced: Any = client.get_version(subject, reference.version, include_deleted, schema_format).schema
             fetch_references(referenced, extract_context(subject))
             text_by_name[reference.name] = referenced.schema_str
         if not isinstance(schema.schema_str, str):

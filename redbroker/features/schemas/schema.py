@@ -46,10 +46,13 @@ class Schema(ABC):
 
     def _fetch_id_prefix(self, client: SchemaRegistryClient, subject: str, schema: RegistrySchema) -> bytes:
         """Register a schema under a subject, or only look it up, and return the magic byte 0 with its id. It blocks."""
+        schema_id: int | None
         if self._register:
             schema_id = client.register_schema(subject, schema)
         else:
             schema_id = client.lookup_schema(subject, schema).schema_id
+        if schema_id is None:
+            raise TypeError("the response contains no schema id")
         magic_byte = b"\0"
         return magic_byte + int(schema_id).to_bytes(4)
 

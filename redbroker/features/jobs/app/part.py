@@ -7,7 +7,6 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from functools import cached_property, partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.declarations.features import Part, WaitForStorage
@@ -38,13 +37,10 @@ class QueuesPart(Part):
         With a worker, also import the runner, and what a job may need.
         """
         if self._declared.has_work:
-            import_module("redbroker.features.jobs.app.listing")
-            import_module("redbroker.features.jobs.storage.cancelled_jobs")
-            import_module("redbroker.features.jobs.storage.finished")
+            from redbroker.features.jobs.app import listing  # noqa: F401
         if self._workers:
-            import_module("redbroker.features.jobs.app.runner")
-            import_module("redbroker.features.jobs.app.own_process")
-            import_module("redbroker.features.jobs.app.sets.opening")
+            from redbroker.features.jobs.app import own_process, runner  # noqa: F401
+            from redbroker.features.jobs.app.sets import opening  # noqa: F401
 
     def list_reads(self) -> list[Flow]:
         """Return the queue of each worker."""

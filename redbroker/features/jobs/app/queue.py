@@ -24,7 +24,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, to_ms, to_seconds
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.late_module import LateModule
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.configs import DLQ, DLQ_TRUSTED, KEEP, default_dlq_name, list_priority_topics
 from redbroker.engine.shares.delayed import RecordLocation, new_id
@@ -71,15 +71,12 @@ if TYPE_CHECKING:
 
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
-    from redbroker.features.jobs.app.asking import caller
+    from redbroker.features.jobs.app.asking.caller import Caller, Request
     from redbroker.features.jobs.app.function import JobFunction
     from redbroker.features.jobs.app.job import Job
     from redbroker.features.jobs.app.options import QueueOptions
-    from redbroker.features.jobs.app.sets import new_jobs
+    from redbroker.features.jobs.app.sets.new_jobs import NewSetJob
     from redbroker.features.jobs.app.worker_types import WorkerDecorator
-else:
-    caller = LateModule("redbroker.features.jobs.app.asking.caller")
-    new_jobs = LateModule("redbroker.features.jobs.app.sets.new_jobs")
 
 
 log = logging.getLogger(__name__)
@@ -514,8 +511,10 @@ class Queue[V = bytes]:
         return await self._caller.ask(request)
 
     @functools.cached_property
-    def _caller(self) -> caller.Caller:
-        return caller.Caller(self.sender, self.name, self._append_job)
+    def _caller(self) -> Caller:
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.app.asking.caller import Caller
+        return Caller(self.sender, self.name, self._append_job)
 
     def _build_request(
         self,
@@ -526,7 +525,7 @@ class Queue[V = bytes]:
         key: str | bytes | None = None,
         headers: Any = (),
         priority: Priority = "normal",
-    ) -> caller.Request:
+    ) -> Request:
         """Check the arguments of `request`, and start its time. Raises ValueError if one is wrong."""
         if not isinstance(reply, Hashable):  # it would fail only after the request has run
             raise TypeError(f"reply = {reply!r} is no type. Fix: reply={type(reply).__name__}.")
@@ -536,7 +535,9 @@ class Queue[V = bytes]:
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         function = self._find_function_name(value)
         target = self._functions_worker.targets.get(function)
-        return caller.Request(
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.app.asking.caller import Request
+        return Request(
             value=value,
             options=options,
             reply_type=self.result_type(function) if reply is None else reply,
@@ -544,7 +545,7 @@ class Queue[V = bytes]:
             timeout_ms=to_ms("timeout", timeout, min_ms=1),
         )
 
-    def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> new_jobs.NewSetJob:
+    def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> NewSetJob:
         """Return a job for a set, with these options of `send`. Raises ValueError if one is wrong."""
         if unfit_names := options.keys() & {"every", "tz", "skip_if_busy", "unique_until"}:
             raise ValueError(f"A job of a set cannot have {min(unfit_names)}=. Fix: remove it.")
@@ -552,7 +553,9 @@ class Queue[V = bytes]:
         key = checked.key.encode() if isinstance(checked.key, str) else checked.key
         if key is None and self._uses_keys:
             key = self._build_key(value)
-        return new_jobs.NewSetJob(self.sender, self.options, value, checked._replace(key=key))
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.app.sets.new_jobs import NewSetJob
+        return NewSetJob(self.sender, self.options, value, checked._replace(key=key))
 
     def _build_origin(self, value: V, options: CheckedOptions) -> Origin:
         """Return the data that is stored with the state of a job with `result=`, such as its function and due time."""

@@ -44,10 +44,13 @@ def log_schedule(queue: str, name: str, every: Duration, tz: str, now_ms: int) -
 
 def _get_django_zone() -> str | None:
     """Return Django's TIME_ZONE, or None unless the process has Django settings that name one."""
-    conf = sys.modules.get("django.conf")
-    if conf is None or not conf.settings.configured or not conf.settings.is_overridden("TIME_ZONE"):
+    if "django.conf" not in sys.modules:
         return None
-    zone: str | None = conf.settings.TIME_ZONE
+    from django.conf import settings
+
+    if not settings.configured or not settings.is_overridden("TIME_ZONE"):
+        return None
+    zone: str | None = settings.TIME_ZONE
     return zone
 
 
