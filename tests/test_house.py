@@ -123,7 +123,7 @@ INTERNALS = {
     "redbroker/features/outbox/with_sqlalchemy/internals.py": "sqlalchemy",
     "redbroker/base/python_internals.py": "asyncio, atexit, concurrent.futures",
     "redbroker/broker/http/server.py": "uvicorn",
-    "redbroker/client/tracing.py": "opentelemetry",
+    "redbroker/client/opentelemetry_api.py": "opentelemetry",
     "redbroker/engine/memory/server.py": "fakeredis",
 }
 """The one module that may use what a library does not publish. Its tests fail if the library changes that."""

@@ -10,7 +10,6 @@ module does nothing.
 
 import contextlib
 import functools
-import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -19,8 +18,6 @@ from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.client.types import ConsumerRecord, EncodedHeaders
 
 if TYPE_CHECKING:
-    from opentelemetry.trace import Tracer
-
     from redbroker.client.opentelemetry_api import OpenTelemetry
 
 __all__ = ["load_opentelemetry", "make_trace_headers", "merge_headers", "processing", "record_error"]
@@ -50,10 +47,10 @@ def load_opentelemetry() -> OpenTelemetry | None:
     """Return OpenTelemetry's API; None if it is not installed. Clients import it before they connect."""
     try:
         with IMPORT_LOCK:
-            from redbroker.client.opentelemetry_api import Modules
+            from redbroker.client.opentelemetry_api import OpenTelemetry
     except ImportError:
         return None
-    return Modules
+    return OpenTelemetry()
 
 
 def load_for_sending() -> GetContext | None:
@@ -64,7 +61,7 @@ def load_for_sending() -> GetContext | None:
     if "opentelemetry.trace" not in sys.modules:
         return _load_get_context()
     api = load_opentelemetry()
-    return None if api is None else api.context.get_current
+    return None if api is None else api.get_context
 
 
 @functools.cache
@@ -77,35 +74,13 @@ def _load_get_context() -> GetContext | None:
     return context.get_current
 
 
-@functools.cache
-def get_tracer(api: OpenTelemetry) -> Tracer:
-    """Return the tracer of all spans. It also works if the service sets its tracer provider later."""
-    return api.trace.get_tracer("redbroker")
-
-
-@functools.cache
-def _is_provider_in_environment() -> bool:
-    return "OTEL_PYTHON_TRACER_PROVIDER" in os.environ
-
-
-def has_provider(api: OpenTelemetry) -> bool:
-    """Return whether the program has set a tracer provider. It can do that at any time."""
-    trace = api.trace
-    # Without a provider, `get_tracer_provider` searches the environment each time, which is slow. If a later
-    # OpenTelemetry lacks this private name, only the shortcut is lost.
-    is_unset = getattr(trace, "_TRACER_PROVIDER", "unknown") is None and not _is_provider_in_environment()
-    if is_unset and trace.get_tracer_provider.__module__ == "opentelemetry.trace":  # a test may have patched it
-        return False
-    return not isinstance(trace.get_tracer_provider(), (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
-
-
 def make_trace_headers(get_context: GetContext) -> EncodedHeaders:
     """Return the headers that carry the current trace context. Outside of a span, there are none."""
     api = load_opentelemetry() if get_context() else None
     if api is None:
         return ()
     carrier: dict[str, str] = {}
-    api.propagate.inject(carrier)
+    api.inject(carrier)
     return tuple((name, value.encode()) for name, value in carrier.items())
 
 
@@ -131,19 +106,17 @@ def processing(record: ConsumerRecord, group: str | None = None) -> Iterator[Any
         yield None
         return
     attributes = make_span_attributes(record, group)
-    context = api.context.Context()  # a record without a trace starts a new one, even if the caller is in a span
-    if record.headers:
-        context = api.propagate.extract(make_carrier(record.headers), context)
+    context = api.extract(make_carrier(record.headers)) if record.headers else api.make_empty_context()
     # `start_as_current_span` would take three times as long (14 µs), even if the service records no spans.
-    span = get_tracer(api).start_span(f"process {record.topic}", context, api.trace.SpanKind.CONSUMER, attributes)
-    token = api.context.attach(api.trace.set_span_in_context(span, context))
+    span = api.start_span(record.topic, context, attributes)
+    token = api.attach(api.add_span(span, context))
     try:
         yield span
     except Exception as error:
         record_error(span, error)
         raise
     finally:
-        api.context.detach(token)
+        api.detach(token)
         span.end()
 
 
@@ -176,9 +149,7 @@ def record_error(span: Any, error: BaseException) -> None:
     api = load_opentelemetry()
     if api is not None and span is not None and span.is_recording():
         span.set_attribute(ERROR_TYPE, type(error).__qualname__)
-        with contextlib.suppress(Exception):  # str(error) may fail
-            span.set_status(api.trace.Status(api.trace.StatusCode.ERROR, str(error)))
-            span.record_exception(error)
+        api.mark_as_failed(span, error)
 
 
 def make_carrier(headers: Sequence[tuple[str, bytes | None]]) -> dict[str, str]:

@@ -15,7 +15,7 @@ from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.retries import Retry
-from redbroker.client import tracing
+from redbroker.client import opentelemetry_api, tracing
 from redbroker.client.errors import SerializationError
 from redbroker.client.types import ConsumerRecord
 from tests.support.servers import Server
@@ -184,7 +184,7 @@ async def test_without_opentelemetry_headers_stay_unchanged(
     monkeypatch: pytest.MonkeyPatch, exporter: InMemorySpanExporter
 ) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    monkeypatch.delitem(sys.modules, "redbroker.client.opentelemetry_api", raising=False)
+    monkeypatch.delitem(sys.modules, opentelemetry_api.__name__)
     tracing.load_opentelemetry.cache_clear()
     try:
         async with service().test() as t:
@@ -221,15 +221,15 @@ async def test_a_batch_has_one_span_with_a_link_to_each_trace(exporter: InMemory
 def test_a_provider_counts_from_when_it_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
     api = tracing.load_opentelemetry()
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", None)
-    assert not tracing.has_provider(api)
+    assert not api.has_provider()
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", TracerProvider())
-    assert tracing.has_provider(api)
+    assert api.has_provider()
 
 
 async def test_without_a_provider_only_a_record_with_headers_costs_a_span(monkeypatch: pytest.MonkeyPatch) -> None:
     spans = []
     monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
-    monkeypatch.setattr(tracing, "get_tracer", lambda api: spans.append(api) or trace.NoOpTracer())
+    monkeypatch.setattr(opentelemetry_api, "get_tracer", lambda: spans.append("span") or trace.NoOpTracer())
     async with service().test() as t:
         await t.send("orders", "tea")
         await t.send("orders", "late")  # it fails
@@ -242,7 +242,7 @@ async def test_without_a_provider_only_a_record_with_headers_costs_a_span(monkey
 async def test_without_a_provider_the_options_of_a_job_cost_no_span(monkeypatch: pytest.MonkeyPatch) -> None:
     spans = []
     monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
-    monkeypatch.setattr(tracing, "get_tracer", lambda api: spans.append(api) or trace.NoOpTracer())
+    monkeypatch.setattr(opentelemetry_api, "get_tracer", lambda: spans.append("span") or trace.NoOpTracer())
     app = RedBroker("redis://nowhere.invalid:1")
     mails = app.queue("mails", value=str)
     tenants = []

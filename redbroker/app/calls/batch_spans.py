@@ -22,8 +22,7 @@ def open_batch_span(records: Sequence[ConsumerRecord], group: str) -> Iterator[A
             span.set_attribute(MESSAGE_COUNT_ATTRIBUTE, len(records))
             for record in records:
                 if carrier := {name: value.decode(errors="replace") for name, value in record.headers if value}:
-                    trace_context = api.propagate.extract(carrier, api.context.Context())
-                    sender_context = api.trace.get_current_span(trace_context).get_span_context()
+                    sender_context = api.get_span_context(api.extract(carrier))
                     if sender_context.is_valid:
                         span.add_link(sender_context)
         yield span

@@ -25,7 +25,7 @@ from redbroker.app.calls.threads import Threads
 from redbroker.base.error_text import LoggedTracebacks
 from redbroker.base.tracebacks import release_frames
 from redbroker.base.types import AFTER_SET_HEADER
-from redbroker.client.tracing import has_provider, load_opentelemetry, processing
+from redbroker.client.tracing import load_opentelemetry, processing
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
@@ -111,8 +111,8 @@ class Chain:
         needs_span = api is not None and (
             batch
             or (record.headers and has_other_headers(record, self._own_headers))
-            or api.context.get_current()
-            or has_provider(api)
+            or api.get_context()
+            or api.has_provider()
         )
         errors: AttemptErrors = {}
         fields = LogFields(describe_record, record, self._topic, self._group, job_attempt)

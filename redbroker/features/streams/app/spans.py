@@ -8,12 +8,15 @@ Other records get neither a span nor headers: that would take longer than to pro
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from redbroker.client import tracing
 from redbroker.features.streams.run.batch_size import TooManyResults
 
 if TYPE_CHECKING:
+    from opentelemetry.context import Context
+    from opentelemetry.trace import Span
+
     from redbroker.client.opentelemetry_api import OpenTelemetry
     from redbroker.client.types import ConsumerRecord
     from redbroker.features.streams.run.tasks.inputs import Run
@@ -33,7 +36,7 @@ class StreamSpans:
     @property
     def are_recorded(self) -> bool:
         """Whether the program has set a tracer provider."""
-        return tracing.has_provider(self._api)
+        return self._api.has_provider()
 
     @contextlib.contextmanager
     def trace_batch(self, runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
@@ -46,8 +49,8 @@ class StreamSpans:
         parts. The spans are then never ended, so that only those of the later attempts are exported.
         """
         api = self._api
-        spans = list[Any]()
-        trace_headers = api.propagate.get_global_textmap().fields
+        spans: list[Span] = []
+        trace_headers = api.list_header_names()
         traced: list[Run] = []
         for task_input, records in runs:
             traced_records = [
@@ -58,9 +61,8 @@ class StreamSpans:
         _, first_records = runs[0]
         first_record = first_records[0]
         if count > 1 or not spans:  # a single record with a span of its own needs no extra span for the batch
-            links = [api.trace.Link(span.get_span_context()) for span in spans[:LINKS_MAX]]
-            spans.append(self._start_span(first_record, api.context.Context(), links, count))
-        token = api.context.attach(api.trace.set_span_in_context(spans[-1]))
+            spans.append(self._start_span(first_record, api.make_empty_context(), spans[:LINKS_MAX], count))
+        token = api.attach(api.add_span(spans[-1]))
         is_final = True
         try:
             yield traced
@@ -69,12 +71,12 @@ class StreamSpans:
             tracing.record_error(spans[-1], error)
             raise
         finally:
-            api.context.detach(token)
+            api.detach(token)
             if is_final:
                 for span in spans:
                     span.end()
 
-    def _continue_trace(self, record: ConsumerRecord, trace_headers: set[str], spans: list[Any]) -> ConsumerRecord:
+    def _continue_trace(self, record: ConsumerRecord, trace_headers: set[str], spans: list[Span]) -> ConsumerRecord:
         """If a record belongs to a sampled trace, start a child span and append it to `spans`.
 
         Return the record with the headers of that span, or else unchanged. `trace_headers` are the names of these
@@ -85,21 +87,20 @@ class StreamSpans:
         # The flags "00" mean that the trace is not sampled. Checking that here saves the 10 µs of `extract`.
         if not carrier or carrier.get("traceparent", "").endswith("-00"):
             return record
-        context = api.propagate.extract(carrier, api.context.Context())
-        if not api.trace.get_current_span(context).get_span_context().trace_flags.sampled:
+        context = api.extract(carrier)
+        if not api.get_span_context(context).trace_flags.sampled:
             return record
         span = self._start_span(record, context)
         if not span.is_recording():
             return record
         spans.append(span)
-        api.propagate.inject(carrier, api.trace.set_span_in_context(span, context))
+        api.inject(carrier, api.add_span(span, context))
         added = tuple((name, value.encode()) for name, value in carrier.items())
         return record._replace(headers=tracing.merge_headers(tuple(record.headers), added))
 
-    def _start_span(self, record: ConsumerRecord, context: Any, links: Sequence[Any] = (), count: int = 1) -> Any:
+    def _start_span(
+        self, record: ConsumerRecord, context: Context, linked: Sequence[Span] = (), count: int = 1
+    ) -> Span:
         """Start a consumer span `process <topic>` within `context`, for `count` records that begin with this one."""
         attributes = tracing.make_span_attributes(record, self._group, count)
-        span_kind = self._api.trace.SpanKind.CONSUMER
-        return tracing.get_tracer(self._api).start_span(
-            f"process {record.topic}", context, span_kind, attributes, links
-        )
+        return self._api.start_span(record.topic, context, attributes, linked)

@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from redbroker import RedBroker
-from redbroker.client import tracing
+from redbroker.client import opentelemetry_api
 from redbroker.features.streams.app.spans import StreamSpans
 
 
@@ -21,7 +21,7 @@ def exporter(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
     exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
-    monkeypatch.setattr(tracing, "get_tracer", lambda api: provider.get_tracer("redbroker"))
+    monkeypatch.setattr(opentelemetry_api, "get_tracer", lambda: provider.get_tracer("redbroker"))
     return exporter
 
 

@@ -94,7 +94,7 @@ class Child:
         api = load_opentelemetry()
         trace = {}
         if api:
-            trace = {name: (value or b"").decode() for name, value in make_trace_headers(api.context.get_current)}
+            trace = {name: (value or b"").decode() for name, value in make_trace_headers(api.get_context)}
         # The function existed before the fork, so the child knows it by the same `id`.
         self._send("call", id(function), args, trace, log_fields())
         self._is_idle = False

@@ -125,7 +125,7 @@ def _call(
 ) -> Any:
     """Call a function in the trace and with the log fields that the app has sent, and return its result."""
     if api := load_opentelemetry():
-        api.context.attach(api.propagate.extract(trace, api.context.Context()))
+        api.attach(api.extract(trace))
     with LogFields(dict, fields):  # `dict(fields)` produces the fields whenever something is logged
         return function(progress.report, *arguments)
 
@@ -152,7 +152,5 @@ def _finish() -> None:
     run_exit_functions()
     close_all()
     if api := load_opentelemetry():
-        provider = api.trace.get_tracer_provider()
-        if hasattr(provider, "force_flush"):
-            provider.force_flush()
+        api.flush()
     logging.shutdown()
