@@ -63,7 +63,7 @@ class DeletedTopics:
                 self._watched.setdefault(name, topic)
 
     async def check_revoked(self, partitions: Iterable[TopicPartition]) -> None:
-        """Read the topics again if those of revoked partitions have unfinished records. Errors are ignored.
+        """Reload the list of topics if those of revoked partitions have unfinished records. Errors are ignored.
 
         The group may learn of a deletion before this process does. After the revocation, the count would be gone.
         """

@@ -51,7 +51,7 @@ class RecordOutages:
         return self._watch.is_at_fault(self._build_watch_key(record))
 
     def note_success(self, handler: Handler, record: ConsumerRecord, call: Call) -> None:
-        """Tell the watch that a handler has succeeded, which may show that its outage is over."""
+        """Report to the watch that a handler has succeeded, which may show that its outage is over."""
         if call is not EARLY_CALL:  # a call that has begun before any failure shows nothing
             self._watch.note_success(handler, self._build_watch_key(record), call)
 
@@ -81,7 +81,7 @@ class RecordOutages:
         """Return the records of a batch that must run again without using an attempt; None if there are none.
 
         For each key, the first record that an outage may have failed waits. Later failed ones of that key follow it.
-        Also tell the watch which records have succeeded.
+        Also report to the watch which records have succeeded.
 
         error        what the handler has raised, if it has
         has_skipped  whether an inbox has skipped records during the call, so that a success proves nothing
@@ -112,5 +112,5 @@ class RecordOutages:
         return NotDone(list(waiting.values()), repeated) if waiting or repeated else None
 
     def _build_watch_key(self, record: ConsumerRecord) -> tuple[TopicPartition, Key]:
-        """Return what `OutageWatch` tells records apart by: their partition and their key."""
+        """Return the partition and the key of a record, by which `OutageWatch` distinguishes records."""
         return TopicPartition(record.topic, record.partition), self.choose_key(record)

@@ -58,7 +58,10 @@ class ResultSender:
             await newest.ended.wait()
 
     async def send(self, result: PendingResult, topic: str, value: Any, key: Any) -> None:
-        """Send a result, and return when it is stored. Raises as `Sender.send` does. In each case, call `end` later."""
+        """Send a result, and return when it is stored. Raises as `Sender.send` does. In each case, call `end` later.
+
+        The next handler starts meanwhile, unless that is turned off, or a result of another partition is overdue.
+        """
         partition = result.partition
         await self.wait_if_overdue(partition)
         await self._confirm_session()
@@ -97,5 +100,6 @@ class ResultSender:
 
 
 async def _wait_until_ended(result: PendingResult | None) -> None:
+    """Wait until the record of a result is done or cancelled, if there is a result."""
     if result is not None:
         await result.ended.wait()

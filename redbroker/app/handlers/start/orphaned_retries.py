@@ -67,7 +67,7 @@ def _find_sources(topics: Collection[str], stems: Collection[str]) -> list[str]:
 
 
 def _log_unread(source: str, group: str, unread_count: int, *, is_own: bool) -> None:
-    """Log that nobody reads a group's retries of the topic `source`. For a group of this service, it is a warning."""
+    """Log that no member reads a group's retries of the topic `source`. For this service's group, it is a warning."""
     log.log(
         logging.WARNING if is_own else logging.INFO,
         "Group %r has %s of %s, and no member reads that topic. If the group was renamed, no service"
