@@ -46,6 +46,15 @@ EDITS = {
     "from redbroker.django_tasks.framework import tasks": "from django import tasks",
     "from redbroker.broker.api import load_apis": "from redbroker.cli.wiring import load_apis",
     "import Api, load_apis": "import Api; from redbroker.cli.wiring import load_apis",
+    "Script, list_script_files": "LUA, Script, list_script_files",
+    "list_script_files()": 'list_script_files(LUA.parents[1].glob("**/lua"))',
+    'sys.modules["redbroker.engine.scripts"].all_scripts()': "pass",  # it only filled a cache
+    # The clients and the engine get the features from the wiring.
+    "from redbroker.client.connection import Connection": "from redbroker import Connection",
+    "from redbroker.client.consumer.consumer import Consumer": "from redbroker import Consumer",
+    "redbroker.engine import Engine": "redbroker.engine import Engine; import redbroker.app.wiring.engine as wired",
+    " Engine.open(": " wired.open_engine(",
+    " Engine.in_memory(": " wired.open_in_memory(",
     # The Kafka port gets the features as an argument.
     "from redbroker.broker.server ": (
         "from redbroker.cli.wiring import BROKER_EXTENSIONS; from redbroker.broker.server "
