@@ -27,8 +27,11 @@ KAFKA_CLIENT = "it is a Kafka client, which declares no types"
 NO_APP = "it uses a Producer or Consumer without an app"
 NOT_YET = "it has not stored its types yet"
 NOT_STORED = "its types are not stored: they are too large, or Redis has been full"
-NEVER_DECLARED = "no app has declared its types: it is a Kafka client, has RedBroker 0.11.0 or older, or has not run"
-"""Workers send this sentence, and services and commands compare it. So each release must have the same words."""
+NEVER_DECLARED = "no app has declared its types: it is a Kafka client, or has not run"
+NEVER_DECLARED_CODE = (
+    "no app has declared its types: it is a Kafka client, has RedBroker 0.11.0 or older, or has not run"
+)
+"""The `reason` that stands for `NEVER_DECLARED` in a report. Never change it: processes of each release compare it."""
 NO_TOPIC = "it does not declare the topic"
 UNREADABLE = "the group cannot be read now"
 HAS_SENT = "it has sent"
@@ -61,6 +64,7 @@ class UndeclaredRow(TypedDict):
     group: str
     service: str
     reason: str
+    """A sentence, or `NEVER_DECLARED_CODE`. Show it with `explain_undeclared`."""
 
 
 class DeclarationsReport(TypedDict):
@@ -96,6 +100,11 @@ class Use(NamedTuple):
     topic: str
     group: str
     version: Version
+
+
+def explain_undeclared(row: UndeclaredRow) -> str:
+    """Return why the types of a group or a sender are not known, in words for people."""
+    return NEVER_DECLARED if row["reason"] == NEVER_DECLARED_CODE else row["reason"]
 
 
 async def load_declarations(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> DeclarationsReport:
@@ -164,7 +173,7 @@ class Versions:
         current_versions = _select_current(versions, created_ms)
         if current_versions or not (members or is_queue or topic in group.lags):
             return current_versions
-        return [Version(group.last_services.get(topic, ""), 0, bool(members), reason=NEVER_DECLARED)]
+        return [Version(group.last_services.get(topic, ""), 0, bool(members), reason=NEVER_DECLARED_CODE)]
 
     def list_senders(self, topic: str, created_ms: int) -> list[Version]:
         """Return the versions that count of each service that sends to a topic."""

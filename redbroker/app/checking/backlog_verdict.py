@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.checking.backlog import parse_object
 from redbroker.app.checking.deploy_order import advise_rename
 from redbroker.app.checking.findings import select_matching
-from redbroker.app.checking.pairs import decide_verdict
 from redbroker.app.checking.parties import get_shape
 from redbroker.app.checking.results import Result, name_reader
-from redbroker.app.shapes.compare import Finding
+from redbroker.app.shapes.compare import Finding, decide_verdict
 from redbroker.base.logs import to_string_or_base64
 from redbroker.base.units import format_count
 

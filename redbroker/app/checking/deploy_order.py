@@ -70,7 +70,7 @@ def _describe_sender_step(senders: Sequence[Party], findings: Sequence[Finding])
     if all(len(sender.types) == 1 for sender in senders):
         subject = "it" if len(set(services)) == 1 else "each"
         return f"Deploy {join_names(services)} so that {subject} sends only the new form."
-    names = {finding.path.partition(".")[0] for finding in findings if finding.kind != "unknown"}
+    names = {finding.path.partition(".")[0] for finding in findings if finding.is_break}
     types = join_names(sorted(names), "or")
     return (
         f"If {join_names(services, 'or')} sends {types}, deploy it so that it sends only the new form."
@@ -97,8 +97,8 @@ def _advise_mutual(parties: Sequence[Party], both_forms: str) -> Advice:
 
 def _name_new_required(findings: Sequence[Finding], changes: ChangedFields) -> str:
     """Return the missing fields, if a default for them is the whole fix. It would hide a rename, so then it is not."""
-    breaks = [finding for finding in findings if finding.kind != "unknown"]
-    if changes.removed or any(finding.kind != "missing" for finding in breaks):
+    breaks = [finding for finding in findings if finding.is_break]
+    if changes.removed or any(finding.kind not in ("missing", "may_be_missing") for finding in breaks):
         return ""
     return ", ".join(finding.path for finding in breaks[:NAMED_FIELDS_MAX])
 

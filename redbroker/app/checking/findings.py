@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.app.checking.parties import Party, get_shape
 from redbroker.app.checking.samples import Sample, keep_sent_fields
 from redbroker.app.shapes.compare import Finding, compare
+from redbroker.app.shapes.rules import AVOIDABLE_KINDS, MAYBE_SENT
 from redbroker.app.shapes.shape import Shape, list_fields
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.listing import Declaration
 
 UNTAGGED = "has no Literal field that names its type, so it is not known which handler gets it"
-MAYBE_SENT = "is missing, and may have been sent so far"
 MAYBE_CALLED = "is gone, and the deployed version can still send it. That is safe if its code no longer does"
 
 
@@ -62,7 +62,7 @@ def doubt_values(findings: Sequence[Finding], sender: Party, condition: str) -> 
     rejected_classes = {sent.name for sent in sender.types if f"{sent.name}.{sent.tag_field}" in rejected_paths}
     doubted_findings = []
     for finding in findings:
-        if finding.kind == "rejected" or finding.sentence == "can be missing":
+        if finding.kind in AVOIDABLE_KINDS:
             sentence = f"{finding.sentence}. That is safe if {condition}"
             doubted_findings.append(Finding(finding.path, "unknown", sentence))
         elif finding.path.partition(".")[0] not in rejected_classes:  # its other fields do not matter
@@ -80,6 +80,7 @@ def select_matching(declaration: Declaration, parties: Sequence[Party]) -> list[
 
 
 def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterator[Finding]:
+    """Yield the findings for one type of event or job function: from each type of the reader that gets its records."""
     if not sent.tags and any(read.tags for read in reader.types):
         yield Finding(sent.name, "unknown", UNTAGGED)
         return
@@ -105,7 +106,7 @@ def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterato
             findings += _find_renamed_defaults(written, get_shape(old_read), get_shape(read))
         for finding in findings:
             is_argument = reader.has_functions and "." not in finding.path.removeprefix(f"{read.name}.")
-            takes_default = finding.kind == "takes_default" or finding.sentence.startswith(MAYBE_SENT)
+            takes_default = finding.kind in ("takes_default", "may_take_default")
             if not (is_argument and takes_default):  # any call may leave out such an argument
                 yield finding
 
@@ -121,7 +122,7 @@ def _compare_with_sample(sent: Declaration, read: Declaration, sample: Sample, e
     if sample.gap and not contents:
         all_findings = compare(written, get_shape(read)).findings
         lacking_paths = [finding.path for finding in all_findings if finding.kind == "takes_default"]
-        findings += [Finding(path, "unknown", f"{MAYBE_SENT}: {sample.gap}") for path in lacking_paths]
+        findings += [Finding(path, "may_take_default", f"{MAYBE_SENT}: {sample.gap}") for path in lacking_paths]
     return findings
 
 

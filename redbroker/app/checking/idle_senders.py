@@ -55,7 +55,7 @@ def _compare(
         if _has_known_sender(sent, parties):
             continue
         for finding in compare_parties(replace(sender, types=[sent]), reader, history):
-            is_unchanged = finding.kind == "unknown" and sent.shape in own_shapes
+            is_unchanged = not finding.is_break and sent.shape in own_shapes
             if not is_unchanged and finding not in findings:
                 findings.append(finding)
     return findings
@@ -73,7 +73,7 @@ def _has_known_sender(sent: Declaration, parties: TopicParties) -> bool:
 def _doubt(findings: Sequence[Finding], condition: str) -> tuple[Finding, ...]:
     doubts = []
     for finding in findings:
-        if finding.kind != "unknown":
+        if finding.is_break:
             finding = Finding(finding.path, "unknown", f"{finding.sentence}. That is safe only if {condition}")
         doubts.append(finding)
     return tuple(doubts)

@@ -12,11 +12,11 @@ from redbroker.app.checking.deploy_order import advise_reader, advise_sender
 from redbroker.app.checking.findings import History, compare_parties, doubt_values, rejects_values
 from redbroker.app.checking.parties import is_explained
 from redbroker.app.checking.results import Result, join_names, name_reader
+from redbroker.app.shapes.compare import Finding, decide_verdict
 
 if TYPE_CHECKING:
     from redbroker.app.checking.parties import Party, TopicParties
     from redbroker.app.checking.samples import Sample
-    from redbroker.app.shapes.compare import Finding, Verdict
 
 VERBS = {"safe": "can read", "breaks": "cannot read", "unknown": "may not be able to read"}
 
@@ -37,12 +37,6 @@ def is_spared(reader: Party) -> bool:
     """Return whether a deployed reader need not read what this app sends."""
     # A job that an old worker cannot call waits for a new one.
     return reader.is_own and (reader.has_functions or not reader.is_running)
-
-
-def decide_verdict(findings: Sequence[Finding]) -> Verdict:
-    if any(finding.kind != "unknown" for finding in findings):
-        return "breaks"
-    return "unknown" if findings else "safe"
 
 
 def _check_as_sender(sender: Party, reader: Party, parties: TopicParties) -> Result:

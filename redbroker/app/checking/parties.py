@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from redbroker.admin.reports.declarations import NEVER_DECLARED
+from redbroker.admin.reports.declarations import NEVER_DECLARED_CODE, explain_undeclared
 from redbroker.app.checking.samples import Sample, Sent, match_fields
 from redbroker.app.declarations.listing import Declaration
 from redbroker.app.shapes.shape import Shape, decode_shape, make_unknown_shape
@@ -137,7 +137,7 @@ def _list_deployed(topic: str, report: DeclarationsReport) -> list[Party]:
     undeclared = []
     for other in report["undeclared"]:
         if other["topic"] == topic:
-            declaration = Declaration(other["role"], topic, other["group"], "", None, other["reason"])
-            may_run = other["reason"] != NEVER_DECLARED
+            declaration = Declaration(other["role"], topic, other["group"], "", None, explain_undeclared(other))
+            may_run = other["reason"] != NEVER_DECLARED_CODE
             undeclared.append(Party(topic, other["group"], other["service"], is_running=may_run, types=[declaration]))
     return [*_group_rows(topic, report["declarations"]), *undeclared]

@@ -7,18 +7,17 @@ from typing import TYPE_CHECKING
 from redbroker.app.checking.backlog import describe_failure
 from redbroker.app.checking.backlog_verdict import SHOWN_FAILURES_MAX, read_example
 from redbroker.app.checking.deploy_order import advise_rename
-from redbroker.app.checking.pairs import VERBS, decide_verdict
+from redbroker.app.checking.pairs import VERBS
 from redbroker.app.checking.parties import get_shape, is_explained
 from redbroker.app.checking.results import Result, name_reader
 from redbroker.app.checking.samples import Sent, match_fields
-from redbroker.app.shapes.compare import Finding
+from redbroker.app.shapes.compare import Finding, decide_verdict
 
 if TYPE_CHECKING:
     from redbroker.app.checking.backlog import Backlog
     from redbroker.app.checking.parties import Party, TopicParties
 
 ORDER = "Accept this form, too, until its sender has sent the new one."
-FAILS = "fails: "
 MAYBE_GONE = "That is safe if nothing sends this form any more, as when it is from an earlier version"
 
 
@@ -76,19 +75,17 @@ def _check_records(
     # A script that imports job functions looks like their worker, though under another name.
     old_readers = [party for party in parties.readers if party.group == reader.group]
     newest_keys: dict[str, set[str]] = {}
-    findings = []
+    findings_by_cause: dict[str, Finding] = {}
     for tag, sent in records:
         keys = _list_keys(sent, reader)
         is_current = newest_keys.setdefault(tag, keys) == keys and any(map(sent.is_of, reader.types))
         for finding in _check_record(sent, backlog, reader, old_readers):
+            # Records that fail with the same error, or that lose the same field, are reported once.
+            cause = finding.sentence if finding.kind == "rejected" else finding.path
             if not is_current or any(map(sent.is_of, running_types)):
                 finding = replace(finding, kind="unknown", sentence=f"{finding.sentence}. {MAYBE_GONE}", example=None)
-            findings.append(finding)
-    first_findings: dict[str, Finding] = {}
-    for finding in findings:
-        cause = finding.sentence.removesuffix(f". {MAYBE_GONE}") if finding.sentence.startswith(FAILS) else finding.path
-        first_findings.setdefault(cause, finding)
-    return sorted(first_findings.values(), key=lambda finding: finding.kind == "unknown")[:SHOWN_FAILURES_MAX]
+            findings_by_cause.setdefault(cause, finding)
+    return sorted(findings_by_cause.values(), key=lambda finding: not finding.is_break)[:SHOWN_FAILURES_MAX]
 
 
 def _list_keys(sent: Sent, reader: Party) -> set[str]:
@@ -101,7 +98,7 @@ def _check_record(sent: Sent, backlog: Backlog, reader: Party, old_readers: Sequ
     try:
         backlog.decoder(sent.record)
     except Exception as error:
-        sentence = FAILS + describe_failure(sent.record, error)
+        sentence = f"fails: {describe_failure(sent.record, error)}"
         yield Finding(backlog.name_record(sent.record), "rejected", sentence, read_example(sent.record))
         return
     old_fields = _match_paths(sent, old_readers)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
-from redbroker.app.checking.pairs import decide_verdict
+from redbroker.app.shapes.compare import decide_verdict
 from redbroker.base.logs import escape_controls
 
 if TYPE_CHECKING:
@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 MARKS = {"safe": "✓", "unknown": "?", "breaks": "✗"}
 """In the order of the output, so that the breaks are at the end of a pipeline's log."""
+JSON_KINDS = {"may_be_missing": "missing", "may_take_default": "unknown"}
+"""The kinds that only the rules tell apart, each with the wider kind that users' scripts get for it."""
 SHOWN_FINDINGS_MAX = 10
 EXAMPLE_CHARACTERS_MAX = 300
 
@@ -38,12 +40,16 @@ def format_text(results: Sequence[Result], storage: str) -> str:
 def format_json(results: Sequence[Result], service: str, storage: str) -> str:
     """Return one object with the worst verdict and all results."""
     verdict = decide_verdict([finding for result in results for finding in result.findings])
-    document = {"verdict": verdict, "service": service, "storage": storage, "results": list(map(asdict, results))}
+    rows = [asdict(result) for result in results]
+    for row in rows:
+        for finding_row in row["findings"]:
+            finding_row["kind"] = JSON_KINDS.get(finding_row["kind"], finding_row["kind"])
+    document = {"verdict": verdict, "service": service, "storage": storage, "results": rows}
     return json.dumps(json.loads(json.dumps(document), parse_constant=str))  # JSON has no NaN
 
 
 def _format_result(result: Result) -> list[str]:
-    findings = sorted(result.findings, key=lambda finding: finding.kind != "unknown")[-SHOWN_FINDINGS_MAX:]
+    findings = sorted(result.findings, key=lambda finding: finding.is_break)[-SHOWN_FINDINGS_MAX:]
     details = [f"{finding.path} {finding.sentence.removesuffix('.')}." for finding in findings]
     if len(findings) < len(result.findings):
         details.insert(0, f"Of {len(result.findings):,} findings, which --format json lists:")

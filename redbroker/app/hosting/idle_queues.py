@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from redbroker.admin.client import make_cluster
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.declarations import NEVER_DECLARED
+from redbroker.admin.reports.declarations import NEVER_DECLARED_CODE
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 
@@ -52,12 +52,13 @@ async def _is_forgotten(cluster: Cluster, queue: QueueReader, service: str) -> b
     """Return whether a queue has jobs that this service should run. None if that does not show yet."""
     report = await cluster.load_report(catalog.DECLARATIONS, topics=queue.name)
     workers = [row for row in report["declarations"] if row["group"] == queue.name]
-    undeclared = [row for row in report["undeclared"] if row["group"] == queue.name and row["reason"] != NEVER_DECLARED]
+    undeclared = [row for row in report["undeclared"] if row["group"] == queue.name]
+    may_have_other_workers = any(row["reason"] != NEVER_DECLARED_CODE for row in undeclared)
     if any(row["service"] != service for row in workers):
         return False
-    if undeclared or any(row["is_running"] for row in workers):  # this process may be about to replace them
+    if may_have_other_workers or any(row["is_running"] for row in workers):  # this process may be about to replace them
         return None
-    if not workers and not any(row["group"] == queue.name for row in report["undeclared"]):
+    if not workers and not undeclared:
         return None  # the login may not see the group of the queue
     for name in queue.topics:
         topic = await cluster.find_topic(name)

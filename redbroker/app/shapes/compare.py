@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from redbroker.app.shapes.rules import FindingKind, Problem, Rules, TooManySteps
+from redbroker.app.shapes.rules import UNCERTAIN_KINDS, FindingKind, Problem, Rules, TooManySteps
 from redbroker.app.shapes.shape import TOO_LARGE, UNREADABLE, Shape
 
 Verdict = Literal["safe", "breaks", "unknown"]
@@ -12,7 +12,7 @@ Verdict = Literal["safe", "breaks", "unknown"]
 
 @dataclass(frozen=True)
 class Finding:
-    """A part of a value that breaks the reader, or that may: then `kind` is "unknown".
+    """A part of a value that breaks the reader, or that may.
 
     `path` and `sentence` read as one: "Placed.cents is missing". `example` is a whole value of the sender, as JSON.
     """
@@ -21,6 +21,11 @@ class Finding:
     kind: FindingKind
     sentence: str
     example: Any = None
+
+    @property
+    def is_break(self) -> bool:
+        """Whether it is certain to break the reader. Otherwise, that is not known."""
+        return self.kind not in UNCERTAIN_KINDS
 
 
 @dataclass(frozen=True)
@@ -45,14 +50,19 @@ def compare(written: Shape, read: Shape, *, earlier: Sequence[Shape] | None = No
     except TypeError, ValueError, ArithmeticError:  # a stored limit has the wrong type
         return _make_unknown(UNREADABLE)
     findings = tuple(map(_make_finding, problems))
-    if any(finding.kind != "unknown" for finding in findings):
-        return Comparison("breaks", findings)
-    return Comparison("unknown" if findings else "safe", findings)
+    return Comparison(decide_verdict(findings), findings)
+
+
+def decide_verdict(findings: Sequence[Finding]) -> Verdict:
+    """Return the verdict that follows from the kinds of these findings. It is "safe" only if there is none."""
+    if any(finding.is_break for finding in findings):
+        return "breaks"
+    return "unknown" if findings else "safe"
 
 
 def _make_finding(problem: Problem) -> Finding:
     path = ".".join(filter(None, (problem.owner, *problem.path))) or "The value"
-    return Finding(path, problem.kind, problem.sentence, None if problem.kind == "unknown" else problem.example)
+    return Finding(path, problem.kind, problem.sentence, problem.example if problem.is_break else None)
 
 
 def _make_unknown(shape: Shape) -> Comparison:

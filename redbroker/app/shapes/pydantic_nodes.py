@@ -9,7 +9,7 @@ from typing import Any
 
 from redbroker.app.shapes.node_table import NodeTable, Undescribable, collect_limits, describe_enum, describe_values
 from redbroker.app.shapes.shape import ANY, NULL, Field, Node
-from redbroker.app.shapes.validator_code import digest_validator
+from redbroker.app.shapes.validator_source import digest_validator
 
 Schema = Mapping[str, Any]
 

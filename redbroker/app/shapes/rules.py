@@ -19,7 +19,20 @@ SHOWN_LENGTH_MAX = 60
 SEQUENCES = ("list", "set", "tuple")
 VALIDATORS = ("checked", "converted")
 
-FindingKind = Literal["missing", "takes_default", "forbidden", "rejected", "unknown"]
+FindingKind = Literal[
+    "missing",  # the reader needs a field that the sender lacks
+    "may_be_missing",  # the reader needs a field that the sender may leave out
+    "takes_default",  # the reader no longer gets a field, and silently takes its default
+    "may_take_default",  # the reader takes a default, and it is not known whether it has got the field so far
+    "forbidden",  # the reader rejects a field that it does not know
+    "rejected",  # the reader rejects a value
+    "unknown",  # anything else that is not proven to be safe
+]
+"""What was found. Verdicts depend only on this, so the sentence beside it can be reworded freely."""
+UNCERTAIN_KINDS: tuple[FindingKind, ...] = ("may_take_default", "unknown")
+"""These make a verdict "unknown". Each other kind is a break, and has an example."""
+AVOIDABLE_KINDS: tuple[FindingKind, ...] = ("rejected", "may_be_missing")
+"""The breaks that a sender's code can avoid without a change of its type: it need not send such a value."""
 
 
 class TooManySteps(Exception):
@@ -35,8 +48,15 @@ class Problem:
     example: Any = None
     path: tuple[str, ...] = ()
     owner: str = ""
+    key_sentence: str = ""
+    """The sentence for the case that the node is the key of a dict, if that needs other words."""
+
+    @property
+    def is_break(self) -> bool:
+        return self.kind not in UNCERTAIN_KINDS
 
 
+MAYBE_SENT = "is missing, and may have been sent so far"
 NOT_PROVEN = Problem("unknown", "has another type in the reader, which may not accept all its values")
 READERS_VALIDATOR = Problem("unknown", "has a custom validator in the reader")
 
@@ -202,8 +222,9 @@ class Rules:
         for problem in self._compare(written, candidates[0]):
             self._count_steps(len(others))
             is_rejected = all(accepts(self._read, other, problem.example) is False for other in others)
-            if problem.kind != "unknown" and not is_rejected:
-                problem = replace(problem, kind="unknown", sentence="may be read as another member of a union")
+            if problem.is_break and not is_rejected:
+                sentence = "may be read as another member of a union"
+                problem = replace(problem, kind="unknown", sentence=sentence, key_sentence="")
             problems.append(problem)
         return problems
 
@@ -296,8 +317,7 @@ class Rules:
         problems = []
         for problem in [] if self._takes_each_key(read) else self._compare_keys(key, read_key):
             example = self._build_sized(written, length, (problem.example,))
-            sentence = problem.sentence.replace("can be", "can have the key", 1)
-            problems.append(replace(problem, sentence=sentence, example=example))
+            problems.append(replace(problem, sentence=problem.key_sentence or problem.sentence, example=example))
         for problem in self._compare(item, read_item):
             example = self._build_sized(written, length)
             example[next(iter(example))] = problem.example
@@ -329,9 +349,11 @@ class Rules:
                     break
             used_keys.update(source.keys[0] for source in sources[:1])
             (self._supplied_fields if sources else self._lacking_fields).add(id(field))
-            if field.required and not is_always_written:
-                sentence = "can be missing" if sources else "is missing"
-                yield Problem("missing", sentence, self._build_example(written), (field.keys[0],))
+            path = (field.keys[0],)
+            if field.required and not sources:
+                yield Problem("missing", "is missing", self._build_example(written), path)
+            elif field.required and not is_always_written:
+                yield Problem("may_be_missing", "can be missing", self._build_example(written), path)
             elif not sources:
                 yield from self._check_default(written, field)
         for key, source in written_fields.items():
@@ -347,7 +369,7 @@ class Rules:
     def _nest_in_record(self, record: Node, field: Field, problem: Problem) -> Problem:
         """Return the problem of a field as one of its record."""
         key = field.keys[0]
-        example = None if problem.kind == "unknown" else self._build_example(record) | {key: problem.example}
+        example = self._build_example(record) | {key: problem.example} if problem.is_break else None
         return replace(problem, example=example, path=(key, *problem.path), owner=record.name)
 
     def _check_default(self, written: Node, field: Field) -> Iterator[Problem]:
@@ -357,7 +379,7 @@ class Rules:
             sentence = "is missing, so the reader silently takes its default"
             yield Problem("takes_default", sentence, self._build_example(written), path)
         elif any(rules._supplies(field) is None for rules in self._earlier):
-            yield Problem("unknown", "is missing, and may have been sent so far", path=path)
+            yield Problem("may_take_default", MAYBE_SENT, path=path)
 
     @functools.cached_property
     def _own_problems(self) -> list[Problem]:
@@ -370,7 +392,7 @@ class Rules:
             return True
         if id(field) in self._lacking_fields:
             return False
-        return None if any(problem.kind == "unknown" for problem in problems) else False
+        return False if all(problem.is_break for problem in problems) else None
 
     def _check_extra_field(self, written: Node, field: Field, read: Node) -> Iterator[Problem]:
         """Yield the problems of a field that the reader does not take for one of its own."""
@@ -397,19 +419,23 @@ def _reject(value: Any) -> Problem:
     text = json.dumps(value)
     if len(text) > SHOWN_LENGTH_MAX:
         text = text[:SHOWN_LENGTH_MAX] + "…"
-    return Problem("rejected", f"can be {text}, which the reader rejects", value)
+    rejection = f"{text}, which the reader rejects"
+    return Problem("rejected", f"can be {rejection}", value, key_sentence=f"can have the key {rejection}")
 
 
 def _doubt_value(problem: Problem) -> Problem:
     """Return a problem of a sender whose own validator may exclude the example."""
-    if problem.kind != "rejected" and problem.sentence != "can be missing":
+    if problem.kind not in AVOIDABLE_KINDS:
         return problem
-    return replace(problem, kind="unknown", sentence=f"{problem.sentence}, unless the sender's own code prevents that")
+    doubt = ", unless the sender's own code prevents that"
+    key_sentence = problem.key_sentence + doubt if problem.key_sentence else ""
+    return replace(problem, kind="unknown", sentence=problem.sentence + doubt, key_sentence=key_sentence)
 
 
 def _keep_worst(problems: list[Problem]) -> list[Problem]:
-    distinct = {(problem.owner, problem.path, problem.sentence): problem for problem in problems}
-    return sorted(distinct.values(), key=lambda problem: problem.kind == "unknown")[:PROBLEMS_MAX]
+    """Return up to `PROBLEMS_MAX` different problems, with the breaks first."""
+    distinct = {(problem.owner, problem.path, problem.kind, problem.sentence): problem for problem in problems}
+    return sorted(distinct.values(), key=lambda problem: not problem.is_break)[:PROBLEMS_MAX]
 
 
 def _rank_member(written: Node, member: Node) -> tuple[bool, ...]:

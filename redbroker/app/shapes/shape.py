@@ -64,7 +64,7 @@ class Node:
     dict        `children` has the key and the value
     record      `fields`; if `extra` is "allow", `children` has the value of other keys
     union       `children` has the members; `name` is the field that a reader needs to choose one, if any
-    checked     a custom validator runs after the only child; `name` is the digest of its code, if it has one
+    checked     a custom validator runs after the only child; `name` is the digest of its source, if it has one
     converted   a custom validator runs before the only child, so any value may fit
     """
 

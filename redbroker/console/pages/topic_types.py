@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from starlette.routing import Route
 
-from redbroker.admin.reports.declarations import DeclarationRow, UndeclaredRow, load_declarations
+from redbroker.admin.reports.declarations import DeclarationRow, UndeclaredRow, explain_undeclared, load_declarations
 from redbroker.app.shapes.shape import decode_shape, list_fields, make_unknown_shape
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.console.context import get_console, get_user, load_topic
@@ -68,6 +68,7 @@ async def show_types(request: Request) -> Response:
     report_request = get_user(request).build_report_request()._replace(options={"topics": topic.name})
     report = await load_declarations(get_console(request).engine, ADMIN_EXTENSIONS, report_request)
     rows, unknown_rows = list_field_rows(report["declarations"])
+    undeclared_rows = [{**row, "reason": explain_undeclared(row)} for row in report["undeclared"]]
     listing = Listing(request, FIELDS_SHOWN)
     return render_page(
         request,
@@ -75,7 +76,7 @@ async def show_types(request: Request) -> Response:
         topic=topic,
         rows=listing.select_page(rows),
         has_tags=any(row.tag for row in rows),
-        unknown_rows=[*report["undeclared"], *unknown_rows],
+        unknown_rows=[*undeclared_rows, *unknown_rows],
         listing=listing,
     )
 

@@ -38,7 +38,7 @@ def judge(sender: Any, reader: Any, values: Iterable[Any], *, exact_examples: bo
             decode(data)
             decoded_count += 1
     for finding in comparison.findings:
-        if finding.kind == "unknown":
+        if not finding.is_break:
             continue
         data = json.dumps(finding.example).encode()
         if exact_examples:

@@ -116,6 +116,10 @@ def check_date(text: str) -> str:
     return text
 
 
+def check_stripped_date(text: str) -> str:
+    return check_date(text.strip())
+
+
 def check_past(text: str) -> str:
     if text > datetime.now().isoformat():
         raise ValueError("it is in the future")
@@ -154,7 +158,8 @@ class UsesItsClass(BaseModel):
 DATE = Annotated[str, AfterValidator(check_date)]
 PAST = Annotated[str, AfterValidator(check_past)]
 SHORT = Annotated[str, AfterValidator(check_configured_length)]
-CALLS_HELPER = Annotated[str, AfterValidator(lambda text: check_date(text.strip()))]
+CALLS_HELPER = Annotated[str, AfterValidator(check_stripped_date)]
+LAMBDA = Annotated[str, AfterValidator(lambda text: text.strip())]
 
 
 @pytest.mark.parametrize(
@@ -169,6 +174,7 @@ CALLS_HELPER = Annotated[str, AfterValidator(lambda text: check_date(text.strip(
         (make_length_check(5), make_length_check(5), "unknown"),
         (SHORT, SHORT, "unknown"),
         (CALLS_HELPER, CALLS_HELPER, "safe"),
+        (LAMBDA, LAMBDA, "unknown"),
         (DATE, Annotated[str, Field(min_length=5)], "unknown"),
         (int, DATE, "breaks"),
         (int, Annotated[str, BeforeValidator(str)], "unknown"),

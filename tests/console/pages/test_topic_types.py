@@ -49,4 +49,4 @@ def test_it_shows_who_sends_and_reads_each_field(site: Site) -> None:
     page = site.text("/topics/orders/types")
     assert "placed cents shop billing (bills) placed note shop – " in page
     assert "shipped carrier shop – " in page
-    assert "reads as legacy no app has declared its types" in page
+    assert "reads as legacy no app has declared its types: it is a Kafka client, or has not run" in page

@@ -1,0 +1,113 @@
+"""Prints the verdicts of `check` on many deploys, without their sentences. It needs no Redis."""
+
+import json
+from collections.abc import Iterator
+from itertools import product
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
+
+from pydantic import AfterValidator, TypeAdapter, create_model
+
+from redbroker import RedBroker
+from redbroker.admin.reports.declarations import KAFKA_CLIENT, NEVER_DECLARED_CODE
+from redbroker.app.checking.backlog import Backlog
+from redbroker.app.checking.idle_senders import check_idle_senders
+from redbroker.app.checking.pairs import check_pairs
+from redbroker.app.checking.parties import TopicParties, find_parties
+from redbroker.app.checking.results import Result
+from redbroker.app.checking.sample_verdict import judge_sample
+from redbroker.app.checking.samples import DELETED, Sample, Sent
+from redbroker.app.declarations.listing import Declaration, list_declarations
+from redbroker.app.shapes.shape import encode_shape
+from redbroker.client.types import ConsumerRecord
+
+
+class MayLackCents(TypedDict):
+    cents: NotRequired[int]
+
+
+def check_anything(value: Any) -> Any:
+    return value
+
+
+async def resize(width: int) -> None: ...
+async def resize_with_option(width: int, quality: int = 1) -> None: ...
+async def resize_renamed(size: int) -> None: ...
+
+
+EVENTS: dict[str, Any] = {
+    "cents": create_model("Placed", cents=int),
+    "default": create_model("Placed", cents=(int, 0)),
+    "renamed": create_model("Placed", amount=(int, 0)),
+    "narrow": create_model("Placed", cents=Literal[1, 2]),
+    "optional": MayLackCents,
+    "validated": Annotated[MayLackCents, AfterValidator(check_anything)],
+    "untyped": dict,
+}
+FUNCTIONS = {"plain": resize, "option": resize_with_option, "renamed": resize_renamed}
+SAMPLES = {"no records": ([], ""), "deleted": ([], DELETED), "records": ([{"amount": 1}, {"cents": "x"}], "")}
+
+
+def declare_event(event: Any, *, reads: bool) -> list[Declaration]:
+    app = RedBroker("redis://127.0.0.1:1")
+    topic = app.topic("orders", value=event)
+    if reads:
+        topic.subscribe(group="billing")(lambda event: None)
+    return list_declarations(app)
+
+
+def declare_function(function: Any) -> list[Declaration]:
+    app = RedBroker("redis://127.0.0.1:1")
+    app.queue("orders").function(name="resize")(function)
+    return list_declarations(app)
+
+
+def build_row(declaration: Declaration, service: str) -> dict[str, Any]:
+    shape = declaration.shape and encode_shape(declaration.shape).decode()
+    return {**vars(declaration), "shape": shape, "service": service, "version": service, "is_running": True}
+
+
+def build_parties(new: list[Declaration], deployed: list[Declaration], service: str, reason: str = "") -> TopicParties:
+    """Return the parties if the app `shop` is deployed while `service` runs. With `reason`, a group has no types."""
+    rows = [build_row(declaration, service) for declaration in deployed]
+    undeclared = [{"role": "read", "topic": "orders", "group": "billing", "service": "", "reason": reason}]
+    report: Any = {"declarations": rows, "idle_senders": [], "undeclared": undeclared if reason else []}
+    return find_parties("orders", "shop", new, (), report)
+
+
+def build_sample(values: list[Any], gap: str) -> Sample:
+    records = []
+    for offset, value in enumerate(values):
+        record = ConsumerRecord("orders", 0, offset, 0, None, json.dumps(value).encode(), [])
+        records.append(Sent(record, value))
+    return Sample(records, gap)
+
+
+def check_deploys() -> Iterator[tuple[object, list[Result]]]:
+    """Yield the name and the results of each deploy."""
+    apps = {(name, reads): declare_event(EVENTS[name], reads=reads) for name, reads in product(EVENTS, (False, True))}
+    workers = {(name, True): declare_function(function) for name, function in FUNCTIONS.items()}
+    for versions in (apps, workers):
+        for new, deployed, service, sample in product(versions, versions, ("shop", "other"), SAMPLES):
+            parties = build_parties(versions[new], versions[deployed], service)
+            parties.sample = build_sample(*SAMPLES[sample])
+            yield (new, deployed, service, sample), [*check_pairs(parties), *check_idle_senders(parties)]
+    for (name, reads), (index, reason) in product(apps, enumerate((NEVER_DECLARED_CODE, KAFKA_CLIENT))):
+        parties = build_parties(apps[name, reads], apps["cents", False], "shop", reason)
+        yield (name, reads, index), check_pairs(parties)
+    for name, sample in product(EVENTS, SAMPLES):
+        parties = build_parties(apps[name, True], [], "other")
+        parties.sample = build_sample(*SAMPLES[sample])
+        yield (name, sample), check_sample(EVENTS[name], parties)
+
+
+def check_sample(event: Any, parties: TopicParties) -> list[Result]:
+    backlog = Backlog("orders", "billing", 100, lambda record: TypeAdapter(event).validate_json(record.value))
+    result = judge_sample(backlog, parties)
+    return [result] if result else []
+
+
+if __name__ == "__main__":
+    for deploy, results in check_deploys():
+        verdicts = {(result.role, result.service, result.verdict) for result in results}
+        kinds = {finding.kind for result in results for finding in result.findings}
+        print(deploy, sorted(verdicts), sorted(kinds))
