@@ -14,11 +14,7 @@ from redbroker.admin.trace.copy_reader import CopyReader
 from redbroker.admin.trace.evidence import Evidence, load_evidence
 from redbroker.admin.trace.lines import Outcome, RecordPosition
 from redbroker.admin.trace.outcomes import (
-    HANDLED_AGAIN,
-    MAYBE_HANDLED_AGAIN,
-    NOT_COMMITTED,
     STREAM_WARNING,
-    WAITS_AGAIN,
     explain_kept,
 )
 from redbroker.admin.trace.record_kinds import classify_record
@@ -223,7 +219,7 @@ def _add_repetitions(cluster: Cluster, findings: Findings, letters: Sequence[Cop
         outcome = outcomes.get((origin, letter.group))
         if outcome is None:
             continue
-        if STREAM_WARNING in outcome.repair_warning and STREAM_WARNING not in findings.notes:
+        if outcome.repairs_in_stream and STREAM_WARNING not in findings.notes:
             findings.notes.append(STREAM_WARNING)
         earlier_count = len(findings.repeats)
         if outcome.state in UNFINISHED_STATES:
@@ -231,11 +227,11 @@ def _add_repetitions(cluster: Cluster, findings: Findings, letters: Sequence[Cop
                 f"{origin} was sent to the group {letter.group} again after it became {letter.position}, or still"
                 " waits for it."
             )
-        elif outcome.state == "done" or outcome.detail == HANDLED_AGAIN:
+        elif outcome.state == "done" or outcome.is_handled:
             findings.repeats.append(f"The group {letter.group} has handled {origin} since it became {letter.position}.")
-        elif outcome.detail == WAITS_AGAIN:
+        elif outcome.repetition == "waits":
             findings.repeats.append(f"The group {letter.group} has not finished {origin}, so it would handle it twice.")
-        elif outcome.detail in (NOT_COMMITTED, MAYBE_HANDLED_AGAIN):
+        elif outcome.repetition in ("not_committed", "maybe_handled"):
             positions_by_doubt[outcome.detail].append(letter.position)
         if len(findings.repeats) > earlier_count and evidence.letter_states.get(letter.position) == "open":
             findings.has_open_repeat = True

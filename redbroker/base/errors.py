@@ -10,6 +10,7 @@ import enum
 import re
 import sys
 from collections.abc import Iterable, Mapping
+from typing import Literal
 
 
 class ErrorCode(enum.IntEnum):
@@ -243,14 +244,26 @@ class UsageError(Exception):
     """A user's input is wrong, and the message says what is expected. Commands then exit with code 2."""
 
 
+ErrorKind = Literal[
+    "",
+    "may_not_create_topic",  # the login lacks the permission Create for a topic
+    "redis_unreachable",  # Redis gives no connection, for another reason than the next two
+    "redis_is_replica",
+    "redis_closed_handshake",  # it has closed the connection during the TLS handshake
+    "redis_lost_data",
+]
+"""The causes that RedBroker itself tells apart, although they share their error code with others."""
+
+
 class KafkaError(Exception):
     """An error with one of Kafka's codes. If `retriable` is true, the same request may succeed later.
 
     The message says what happened, what it means, and what to do.
     """
 
-    def __init__(self, code: ErrorCode, message: str = "") -> None:
+    def __init__(self, code: ErrorCode, message: str = "", *, kind: ErrorKind = "") -> None:
         self.code = code
+        self.kind = kind  # known only in the process that has raised the error
         self.message = message or _get_default_message(code)
         super().__init__(self.message)
 

@@ -175,7 +175,7 @@ ROW_STAYS_IN_TOTAL = (
     "its row could not be subtracted from its old group, and stays in that total. Correct the function, and reset the"
     " application"
 )
-"""The value of `KEPT_HEADER` for a record that no resend can repair."""
+"""The value of `KEPT_HEADER` for a record that no resend can repair. It is a stored code: never change it."""
 RESUME_HEADERS = "redbroker-resume-topic", "redbroker-resume-key", "redbroker-resume-value"
 """Headers with the part of a record that has failed in an internal topic. Only this part is sent again."""
 RESUME_PARTITION_HEADER = "redbroker-resume-partition"

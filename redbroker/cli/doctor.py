@@ -120,9 +120,7 @@ async def _examine(settings: Settings, output: Format) -> tuple[StorageFacts, li
 
 def _reject_loss(finding: Finding) -> Finding:
     """Return the finding about lost records as one that changes the exit code, and any other finding as it is."""
-    from redbroker.admin.doctor.findings import RECORDS_LOST
-
-    if finding.sentence.startswith(RECORDS_LOST):
+    if finding.problem_kind == "records_lost":
         return replace(finding, is_tolerated=False)
     return finding
 

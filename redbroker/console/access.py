@@ -9,7 +9,7 @@ Others have a `managing_refusal`, whatever their permissions are.
 
 from dataclasses import dataclass
 from hmac import compare_digest
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Literal, NoReturn
 from urllib.parse import quote, unquote
 
 from redbroker.admin.caller import Caller
@@ -44,6 +44,7 @@ KAFKA_LOGIN_HEADER = b"x-redbroker-kafka-login"
 FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-real-ip")
 """Headers of reverse proxies. Their users may not be able to connect to the Kafka port."""
 
+ManagingNeed = Literal["", "worker", "kafka_login"]
 NEEDS_KAFKA_LOGIN = "To change users, ACLs and quotas, log in with a user that the Kafka port accepts, too."
 NEEDS_WORKER = (
     "This console has no login, so it does not change users, ACLs and quotas. Use the console of a worker, or the"
@@ -60,8 +61,13 @@ class ConsoleUser(Caller):
     audit: Audit
     console_is_writable: bool
     """True if the console allows changes at all."""
-    managing_refusal: str = ""
-    """Why the user cannot change users, ACLs and quotas, even with the permission. Empty if they can."""
+    managing_needs: ManagingNeed = ""
+    """What the user lacks to change users, ACLs and quotas, even with the permission. Empty if they can."""
+
+    @property
+    def managing_refusal(self) -> str:
+        """Why the user cannot change users, ACLs and quotas, in words. Empty if they can."""
+        return {"": "", "worker": NEEDS_WORKER, "kafka_login": NEEDS_KAFKA_LOGIN}[self.managing_needs]
 
     @property
     def name(self) -> str:
@@ -131,7 +137,7 @@ class ConsoleUser(Caller):
 
     def may_manage(self, permission: Permission) -> bool:
         """Return True if the user may change users, ACLs or quotas that need this permission on the cluster."""
-        return not self.managing_refusal and self.may_change(permission, CLUSTER_NAME)
+        return not self.managing_needs and self.may_change(permission, CLUSTER_NAME)
 
     def require(self, permission: Permission, name: str) -> None:
         """Check that the user has a permission. If not, audit the denial, and raise the error of Kafka's API."""
@@ -157,10 +163,10 @@ class ConsoleUser(Caller):
     def require_managing(self, permission: Permission) -> None:
         """Raise unless the user may change users, ACLs or quotas here, with this permission on the cluster."""
         self.require_change(permission, CLUSTER_NAME)
-        if self.managing_refusal == NEEDS_WORKER:
+        if self.managing_needs == "worker":
             # This console has no login and refuses all users alike, so no denial is written to the audit log.
             raise KafkaError(permission.error_code, self.managing_refusal)
-        if self.managing_refusal:
+        if self.managing_needs:
             self.deny(permission, CLUSTER_NAME, "the user has no login of the Kafka port", self.managing_refusal)
 
     async def write_audit_line(self, change: str, details: dict[str, str]) -> None:
@@ -210,9 +216,9 @@ class Access:
         """Return who sent the request, or None if it lacks the worker's secret although one is required."""
         host = request.client.host if request.client else ""
         session = Session(host, ANONYMOUS, "http")
-        # `managing_refusal` says why the user cannot change users, ACLs and quotas, and is empty if they can. With ACLs
-        # off, as in `redbroker dev`, each Kafka client can change them, so the console allows it, too.
-        managing_refusal = "" if self.acls_off else NEEDS_WORKER
+        # With ACLs off, as in `redbroker dev`, each Kafka client can change users, ACLs and quotas. So the console
+        # allows it, too.
+        managing_needs: ManagingNeed = "" if self.acls_off else "worker"
         if self._secret:
             headers = dict(request.scope["headers"])
             if not compare_digest(headers.get(SECRET_HEADER, b""), self._secret):
@@ -220,11 +226,11 @@ class Access:
             host = unquote(headers[HOST_HEADER].decode())
             principal = unquote(headers[PRINCIPAL_HEADER].decode())
             session = Session(host, principal, "http")
-            managing_refusal = "" if headers.get(KAFKA_LOGIN_HEADER) == b"1" else NEEDS_KAFKA_LOGIN
+            managing_needs = "" if headers.get(KAFKA_LOGIN_HEADER) == b"1" else "kafka_login"
         # An anonymous user behind a reverse proxy may be unable to reach the Kafka port, so they must log in first.
         if session.principal == ANONYMOUS and any(name in request.headers for name in FORWARDING_HEADERS):
-            managing_refusal = managing_refusal or NEEDS_KAFKA_LOGIN
-        return ConsoleUser(session, self._authorizer, self._audit, self._may_change, managing_refusal)
+            managing_needs = managing_needs or "kafka_login"
+        return ConsoleUser(session, self._authorizer, self._audit, self._may_change, managing_needs)
 
 
 def build_user_headers(secret: str, principal: str, host: str, kafka_login: bool = False) -> list[tuple[bytes, bytes]]:

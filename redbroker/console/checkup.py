@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.doctor.exposure import check_settings
-from redbroker.admin.doctor.findings import RECORDS_LOST, Finding, examine, group_alike_findings
+from redbroker.admin.doctor.findings import Finding, examine, group_alike_findings
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import KafkaError
@@ -119,7 +119,7 @@ class Checkup:
                 self._settings, EXTENSIONS, ADMIN_EXTENSIONS, uses_bucket=bool(self._settings.tier_url)
             )
             # The overview reads the losses itself, so that they appear and disappear at once.
-            findings = [finding for finding in findings if not finding.sentence.startswith(RECORDS_LOST)]
+            findings = [finding for finding in findings if finding.problem_kind != "records_lost"]
             return sorted([*findings, *check_settings(self._settings)], key=lambda finding: finding.level != "risk")
         except KafkaError as error:
             return error.message

@@ -142,6 +142,7 @@ def test_an_emptied_voter_is_removed_and_added_again(quorum: Quorum) -> None:
     voter.start()
     seen = command("cluster", "status", "--storage", quorum.url)
     assert seen.code == 3 and "disk was emptied" in seen.out
+    assert f"remove-voter {voter.address}" in command("doctor", "--storage", quorum.url).out
     assert "first redbroker cluster remove-voter" in refusal(quorum, "add-voter", voter.address)
     assert "odd number" in cluster(quorum, "remove-voter", voter.address).out
     cluster(quorum, "add-voter", voter.address)

@@ -120,6 +120,7 @@ def test_servers_are_checked_even_if_the_list_of_topics_was_evicted() -> None:
         result = command("doctor", "--storage", server.url)
     assert result.code == 3
     assert "Redis has lost the list of topics" in result.out
+    assert "critical  Redis has lost its data" in result.out
     assert "fix: restore a backup" in result.out
     assert "maxmemory-policy is allkeys-lru" in result.out  # why it was lost
 

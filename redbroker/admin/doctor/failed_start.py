@@ -7,7 +7,7 @@ from redbroker.admin.reports.problem_rows import Problem, build_problem, sort_pr
 from redbroker.admin.reports.problems.open_slots import OpenSlot
 from redbroker.admin.reports.problems.storage import find_storage_problems
 from redbroker.admin.reports.problems.storage_state import WAIT_S, Master, StorageState
-from redbroker.engine.health.rejections import CLOSED_IN_HANDSHAKE, REJECTIONS, find_connection_rejection
+from redbroker.engine.health.rejections import REJECTIONS, find_connection_rejection
 from redbroker.engine.health.status import ClusterStatus
 from redbroker.engine.storage_url import format_storage_name
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-UNREACHABLE = ("No Redis master can be reached", " is unreachable", "LOADING")
-"""What the errors of a start say if Redis is down or loading. Their codes are also those of other failures."""
+WITHOUT_CONNECTION = ("redis_unreachable", "redis_is_replica", "redis_closed_handshake")
+"""The kinds of errors if Redis gives no connection."""
 
 
 async def load_server_problems(
@@ -43,7 +43,7 @@ async def load_server_problems(
 
 def _describe_failure(failure: KafkaError) -> Problem:
     cause, _, fix = failure.message.partition("; fix: ")
-    has_lost_data = cause.startswith("Redis has lost")
+    has_lost_data = failure.kind == "redis_lost_data"
     return build_problem(
         "redis_lost_data" if has_lost_data else "cluster_fault",
         "critical",
@@ -57,13 +57,13 @@ def _describe_failure(failure: KafkaError) -> Problem:
 
 def find_connection_problems(settings: Settings, failure: KafkaError) -> list[Problem]:
     """Return the problem of a Redis that is down, full or loading. Other failures, as of the login, are none."""
-    if not any(phrase in failure.message for phrase in UNREACHABLE):
+    rejects = find_connection_rejection(failure.message) or ""  # by the words of Redis, which the message quotes
+    if failure.kind not in WITHOUT_CONNECTION and rejects != "loading":
         return []
     address = format_storage_name(settings.storage_url).removeprefix("redis://")
-    rejects = find_connection_rejection(failure.message) or ""
-    if not rejects and CLOSED_IN_HANDSHAKE in failure.message:
+    if not rejects and failure.kind == "redis_closed_handshake":
         return [_describe_closed_handshake(address)]
-    if not rejects and "is a replica" in failure.message:
+    if not rejects and failure.kind == "redis_is_replica":
         rejects = "replica"
     expected = _guess_replicas(settings)
     state = StorageState(masters=[Master(address, replies=False, rejects=rejects, expected=expected)])

@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 __all__ = [
-    "RECORDS_LOST",
-    "STOPS_ALL",
     "Finding",
     "StorageFacts",
     "describe_acks_all",
@@ -50,8 +48,6 @@ __all__ = [
 
 STOPS_ALL = "no worker, app or command can start"
 """What it costs if the storage cannot be opened."""
-RECORDS_LOST = "records were lost"
-"""How the finding about lost records begins."""
 
 
 class StorageFacts(TypedDict):
@@ -111,7 +107,8 @@ async def examine(
             async with Engine.connect(settings, engine_extensions) as storage:
                 facts["problems"] = await load_server_problems(storage, extensions, settings, failure)
         sentence, _, fix = failure.message.partition("; fix: ")
-        findings.insert(0, Finding(level="risk", server=facts["storage"], sentence=sentence, loses=STOPS_ALL, fix=fix))
+        failed_start = Finding("risk", facts["storage"], sentence, STOPS_ALL, fix, kind="failed_start")
+        findings.insert(0, failed_start)
     return facts, sorted(findings, key=lambda finding: finding.level != "risk")
 
 
@@ -191,7 +188,7 @@ async def _check_losses(facts: StorageFacts, engine: Engine, survey: LogSurvey) 
     finding = Finding(
         level="risk",
         server=facts["storage"],
-        sentence=f"{RECORDS_LOST}: {summarize_losses(losses)}",
+        sentence=f"records were lost: {summarize_losses(losses)}",
         loses=list_lost_partitions(losses),
         fix=f"{ADVICE}, or with: {FORGET_LOSSES}",
         problem_kind="records_lost",
@@ -219,7 +216,7 @@ async def _check_servers_only(settings: Settings, engine_extensions: Extensions)
 def is_about(finding: Finding, problem: Problem) -> bool:
     """Return whether a finding and a problem say the same."""
     kind = problem["kind"]
-    if finding.loses == STOPS_ALL:  # its sentence is the error of the start
+    if finding.kind == "failed_start":  # it quotes the error of the start, and the problem may do so, too
         return finding.sentence.rstrip(".") in problem["effect"]
     if problem["name"] not in ("", finding.server):
         return False
@@ -227,7 +224,7 @@ def is_about(finding: Finding, problem: Problem) -> bool:
         return is_about_memory(problem)
     if kind == "open_slot":  # a master can have several
         slot = problem["id"].removesuffix(":metadata").rpartition(":")[2]
-        return finding.sentence.startswith(f"slot {slot} is open")
+        return str(finding.slot) == slot
     return finding.problem_kind == kind
 
 

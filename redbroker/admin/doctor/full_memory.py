@@ -21,7 +21,7 @@ NAMED_SHARE = 0.2
 def is_about_memory(problem: Problem) -> bool:
     """Return whether a problem says that a master is full, or fills up."""
     if problem["kind"] == "redis_rejects_writes":
-        return "memory is full" in problem["effect"]
+        return problem.get("rejects") == "memory"
     return problem["kind"] == "memory_high"
 
 

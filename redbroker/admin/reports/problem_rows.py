@@ -1,7 +1,7 @@
 """The JSON value of a problem, and the order of problems. The folder `problems` finds them."""
 
 from collections.abc import Iterable
-from typing import Literal, TypedDict, get_args
+from typing import Literal, NotRequired, TypedDict, get_args
 
 Severity = Literal["critical", "warning", "unknown", "info", "dismissed"]
 """The worst comes first.
@@ -88,6 +88,8 @@ class Problem(TypedDict):
 
     None if the problem cannot be dismissed.
     """
+    rejects: NotRequired[str]
+    """For the kind "redis_rejects_writes", the reason: a key of `REJECTIONS`."""
 
 
 def build_problem(

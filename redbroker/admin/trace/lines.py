@@ -49,6 +49,9 @@ Repair = Literal["resend to group", "resend to all", "rerun"]
     rerun            `group rerun`, because the dead letter names another record as its origin
 """
 
+Repetition = Literal["", "handled", "waits", "not_committed", "maybe_handled"]
+"""Whether a group gets the record of an open dead letter again without a resend. `REPETITIONS` explains each."""
+
 DONE_MEANING = (
     "The group has passed the record, and no failure is stored. That is also so if it began later or was moved past the"
     " record, or if the retry or dead letter was deleted."
@@ -94,12 +97,19 @@ class Outcome:
     """A sentence that says what harm `repair` can do, or nothing. Show it with the repair."""
     is_part: bool = False
     """Whether `repair` sends only the failed part of the record, to an internal topic that no other group reads."""
-    is_handled: bool = False
-    """Whether the group has handled the record since its open dead letter. Then offer to dismiss, and no `repair`."""
+    repetition: Repetition = ""
+    """Whether the group gets the record again without a resend, if the state is "dead"."""
+    repairs_in_stream: bool = False
+    """Whether `repair` sends the record to a stream application again. `repair_warning` then says what that means."""
     resend_command: str = ""
     """The command that gives a skipped record to its group, once that has a handler."""
     is_declared: bool = False
     """Whether the service has a class for the type of a skipped record. Then skipping it is ordinary."""
+
+    @property
+    def is_handled(self) -> bool:
+        """Whether the group has handled the record since its open dead letter. Then offer to dismiss, not `repair`."""
+        return self.repetition == "handled"
 
     @property
     def is_undecodable(self) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from redbroker.admin.trace.lines import Outcome
+from redbroker.admin.trace.lines import Outcome, Repetition
 from redbroker.admin.trace.waiting_keys import describe_waiting_key
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
@@ -44,6 +44,13 @@ MAYBE_HANDLED_AGAIN = (
     "The group may have handled it again since: when it failed, an earlier record waited for a retry with keep_order."
     " Only a restart or rebalance during that wait would have repeated it, and it is not known whether there was one."
 )
+REPETITIONS: Mapping[Repetition, str] = {
+    "": "",
+    "handled": HANDLED_AGAIN,
+    "waits": WAITS_AGAIN,
+    "not_committed": NOT_COMMITTED,
+    "maybe_handled": MAYBE_HANDLED_AGAIN,
+}
 KEPT_WARNING = "Results can come twice if it is resent: its record may have other results, or still wait in a join."
 STREAM_WARNING = (
     "Windows and joins of a stream application count a resent record at the time of the resend. With timestamp=, it"
@@ -131,11 +138,7 @@ def decide_outcome(
     elif newest_open is None:
         outcome = _describe_finished(progress, deliveries, jobs)
     elif newest_open.kind == "dead letter":
-        detail = _explain_repetition(progress, newest_open, letters, deliveries)
-        if detail == HANDLED_AGAIN and (in_backlog := _describe_backlog(progress, deliveries)):
-            detail = f"It was sent again. {in_backlog.detail}"
-        outcome = Outcome(progress.group, "dead", newest_open.attempts, newest_open.error, detail=detail)
-        outcome = replace(outcome, error_location=newest_open.error_location)
+        outcome = _describe_open_letter(progress, newest_open, letters, deliveries)
     else:
         outcome = _describe_unfinished(progress, newest_open)
 
@@ -149,11 +152,12 @@ def decide_outcome(
         letter = (open_letters or letters)[-1]
         outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
         is_part = bool(dict(letter.record.headers).get(RESUME_HEADERS[0]))
-        outcome = replace(outcome, is_part=is_part, is_handled=outcome.detail == HANDLED_AGAIN)
+        outcome = replace(outcome, is_part=is_part)
         if is_part and len(open_letters) > 1 and outcome.state == "dead" and not outcome.detail:
             outcome = replace(outcome, detail=f"{len(open_letters)} of its parts have failed. Each needs a repair.")
         if outcome.state == "dead" and not outcome.is_handled:
-            outcome = replace(outcome, repair_warning=_explain_repair(progress, letter))
+            warning = _explain_repair(progress, letter)
+            outcome = replace(outcome, repair_warning=warning, repairs_in_stream=_is_stream_application(progress))
     has_original = any(copy.kind == "original" for copy in deliveries)
     return replace(
         outcome, can_rerun=progress.takes_reruns and has_original and not unfinished and outcome.state != "skipped"
@@ -199,10 +203,14 @@ def _explain_repair(progress: GroupProgress, letter: Copy) -> str:
     sentences = []
     if reason := dict(letter.record.headers).get(KEPT_HEADER):
         sentences.append(explain_kept(reason))
-    # A stream application has offsets, but reads no retry topics.
-    if progress.kind == "consumer" and progress.commits and not progress.takes_reruns:
+    if _is_stream_application(progress):
         sentences.append(STREAM_WARNING)
     return " ".join(sentences)
+
+
+def _is_stream_application(progress: GroupProgress) -> bool:
+    """Return whether a group looks like a stream application: it has offsets, but reads no retry topics."""
+    return progress.kind == "consumer" and bool(progress.commits) and not progress.takes_reruns
 
 
 def _rank_by_age(copy: Copy) -> tuple[bool, int, int, int]:
@@ -264,19 +272,31 @@ def _is_moved_away(progress: GroupProgress, own_copies: Sequence[Copy]) -> bool:
     return moved_ms is not None and (newest.kind == "original" or newest.record.timestamp <= moved_ms)
 
 
-def _explain_repetition(
+def _describe_open_letter(
     progress: GroupProgress, letter: Copy, letters: Sequence[Copy], deliveries: Sequence[Copy]
-) -> str:
-    """Return a sentence if the group gets the record of an open dead letter again without a resend, or nothing."""
+) -> Outcome:
+    """Return the outcome of a record whose newest unfinished copy is the open dead letter `letter`."""
+    repetition = _find_repetition(progress, letter, letters, deliveries)
+    outcome = Outcome(progress.group, "dead", letter.attempts, letter.error, error_location=letter.error_location)
+    if repetition == "handled" and (in_backlog := _describe_backlog(progress, deliveries)):
+        # A stream application has read it again, but has not handled it while its results wait.
+        return replace(outcome, detail=f"It was sent again. {in_backlog.detail}")
+    return replace(outcome, detail=REPETITIONS[repetition], repetition=repetition)
+
+
+def _find_repetition(
+    progress: GroupProgress, letter: Copy, letters: Sequence[Copy], deliveries: Sequence[Copy]
+) -> Repetition:
+    """Return how the group gets the record of an open dead letter again without a resend. Empty if it does not."""
     if _has_repair_after(letter, letters, deliveries):
-        return HANDLED_AGAIN
+        return "handled"
     if not all(_is_finished(progress, copy) for copy in deliveries):
         # In a running group, this is usual between a dead letter and the next commit.
-        return WAITS_AGAIN if progress.idle_reason else NOT_COMMITTED
+        return "waits" if progress.idle_reason else "not_committed"
     if _has_handled_resent_copy(letters, deliveries):
-        return HANDLED_AGAIN
+        return "handled"
     if BEHIND_HEADER in dict(letter.record.headers):
-        return MAYBE_HANDLED_AGAIN
+        return "maybe_handled"
     return ""
 
 

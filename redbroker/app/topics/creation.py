@@ -63,9 +63,7 @@ class AppTopics:
                 declared = self._declared[name]
                 with contextlib.suppress(KafkaError):
                     await self._engine.topics.ensure(name, declared.new_partitions, declared.configs)
-            # Only a missing permission to create is worth waiting for. Matching the message is safe, because this
-            # process has built it (`Permission.format_missing`) itself.
-            if "permission Create" not in error.message:
+            if error.kind != "may_not_create_topic":  # no other missing permission is worth waiting for
                 raise
             message = f"A topic does not exist. If it is that of another team, they must create it. {error.message}"
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message) from None

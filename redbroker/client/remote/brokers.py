@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, ErrorKind, KafkaError
 from redbroker.client.remote.channel import ApiOrName, get_api_key, has_own_apis, load_api
 from redbroker.client.remote.connection import BrokerConnection
 from redbroker.client.remote.remedies import Remedy, choose_remedy
@@ -244,7 +244,8 @@ class Brokers:
 
     def make_permission_error(self, permission: Permission, name: str) -> KafkaError:
         """Return the error for a missing permission on the resource `name`, with the command that grants it."""
-        return KafkaError(permission.error_code, permission.format_missing(self.principal, name))
+        kind: ErrorKind = "may_not_create_topic" if permission is Permission.CREATE_TOPIC else ""
+        return KafkaError(permission.error_code, permission.format_missing(self.principal, name), kind=kind)
 
     # --- inside ----------------------------------------------------------------------------------------------------
 

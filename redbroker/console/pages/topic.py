@@ -24,6 +24,7 @@ from redbroker.console.summary import format_duration_ms
 from redbroker.engine.health.status import COUNT_CALLS_MAX
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import INT_MAX, LONG_MAX, ConfigSource
+from redbroker.settings.kafka_configs.without_effect import TOPIC_CONFIGS_WITHOUT_EFFECT
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -144,7 +145,7 @@ async def render_configs(
     user = get_user(request)
     all_configs = sorted(
         describe_configs_for_people(get_console(request).engine, topic),
-        key=lambda config: ("No effect" in config.documentation, config.source != ConfigSource.TOPIC, config.name),
+        key=lambda config: (config.source != ConfigSource.TOPIC, config.name),
     )
     return render_page(
         request,
@@ -156,8 +157,8 @@ async def render_configs(
         error=format_error(error),
         meaning=explain_config_value,
         **page_values,
-        useful=[config for config in all_configs if "No effect" not in config.documentation],
-        useless=[config for config in all_configs if "No effect" in config.documentation],
+        useful=[config for config in all_configs if config.name not in TOPIC_CONFIGS_WITHOUT_EFFECT],
+        useless=[config for config in all_configs if config.name in TOPIC_CONFIGS_WITHOUT_EFFECT],
         topic_configs=topic.configs,
         may_change=user.may_change(Permission.ALTER_CONFIGS_TOPIC, topic.name),
     )

@@ -22,6 +22,10 @@ class Finding:
     """Whether this risk is only reported: it neither stops a start with `strict`, nor makes `redbroker doctor` fail."""
     problem_kind: str = field(default="", compare=False)
     """The kind of the problem that says the same, if there is one."""
+    kind: Literal["", "failed_start", "no_append_only_file", "lazy_fsync"] = field(default="", compare=False)
+    """What was found, for the few findings that other code treats specially. No code may read that from `sentence`."""
+    slot: int | None = field(default=None, compare=False)
+    """The slot that is open, if it is about one."""
 
     def __str__(self) -> str:
         """Format the finding as `<server>: <what was found>: <its consequence>. Fix: <fix>`."""

@@ -64,8 +64,6 @@ CONNECTION_REJECTIONS = {
 """The words of a server that serves no new connection, whatever its login is, by key of `REJECTIONS`."""
 LASTING_REJECTIONS = ("connections", "protected-mode")
 """Those of them that do not end by themselves, and that spare the open connections."""
-CLOSED_IN_HANDSHAKE = "closed the connection during the TLS handshake"
-"""How our errors say it. A full Redis does that, but so does a proxy whose Redis is away."""
 
 
 def find_connection_rejection(message: str) -> str | None:
@@ -83,7 +81,7 @@ def parse_rejection_reason(reply: str) -> str | None:
         return "snapshot" if " RDB " in reply else "append-only-file"
     if "cluster_state:fail" in reply:
         return "cluster"
-    if error_code == "MASTERDOWN" or reply.startswith("is a replica"):  # the latter is from `read_master_ids`
+    if error_code == "MASTERDOWN":
         return "replica"
     reasons = {"OOM": "memory", "NOREPLICAS": "replicas", "READONLY": "replica"}
     return reasons.get(error_code) or find_connection_rejection(reply)

@@ -501,7 +501,8 @@ class Appends:
 
         If an earlier attempt `may_have_run` in Redis, the error must not claim that the batch was not stored.
         """
-        if error.code is ErrorCode.NOT_ENOUGH_REPLICAS and "min.insync.replicas" in error.message:
+        is_refused_by_redis = "NOREPLICAS" in error.message  # for its min-replicas-to-write, which no topic can change
+        if error.code is ErrorCode.NOT_ENOUGH_REPLICAS and not is_refused_by_redis:
             error = KafkaError(error.code, error.message + self._durability_advice(partition.topic, partition.slot))
         if error.code in NOT_STORED and may_have_run:
             message = f"{error.message.rstrip('.')}. An earlier attempt may have stored the batch."

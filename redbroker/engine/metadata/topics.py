@@ -188,6 +188,7 @@ class Topics(TopicCache, NotifiedFollower):
                 "Redis has lost its data, or has a wrong folder: then correct that, and all processes continue. The"
                 " bucket has the older records. To begin without them, restart all workers and apps."
                 " To keep them, fix: redbroker tier recover",
+                kind="redis_lost_data",
             )
 
     async def confirm(self) -> None:

@@ -77,13 +77,13 @@ def reword_without_config_set(finding: Finding, *, managed: bool, replicated: bo
     Some managed services have no append-only file. They do not restart a failed master, but replace it by a replica. So
     with replicas, a missing append-only file is only a note there.
     """
-    if managed and finding.sentence == "appendonly is no":
+    if managed and finding.kind == "no_append_only_file":
         fix = "turn on persistence in the provider's console, or have automatic failover to another zone"
         if replicated:
             consequence = "records are lost if all copies fail at once, or if a master restarts without a failover"
             return replace(finding, level="note", loses=consequence, fix=fix)
         return replace(finding, fix=fix)
-    if finding.sentence == "appendonly is no":
+    if finding.kind == "no_append_only_file":
         fix = (
             "let an administrator run CONFIG SET appendonly yes and CONFIG REWRITE, or turn on persistence in the"
             " provider's console. If you only edit redis.conf and restart, Redis starts empty"
@@ -215,6 +215,7 @@ def _check_persistence(
             "appendonly is no",
             "a restart loses every record since the last snapshot",
             "CONFIG SET appendonly yes",
+            kind="no_append_only_file",
         )
         return
     fsync = config.get("appendfsync")
@@ -225,6 +226,7 @@ def _check_persistence(
             "appendfsync is no",
             "a crash of the machine loses half a minute of records or more",
             "CONFIG SET appendfsync always (or everysec)",
+            kind="lazy_fsync",
         )
     elif fsync == "everysec":
         fix = "" if embedded else "CONFIG SET appendfsync always"
@@ -235,7 +237,7 @@ def _check_persistence(
             consequence = (
                 "a master that is killed and restarts before a failover may lack records acknowledged with acks=all"
             )
-        yield Finding("note", server, "appendfsync is everysec", consequence, fix)
+        yield Finding("note", server, "appendfsync is everysec", consequence, fix, kind="lazy_fsync")
     if config.get("no-appendfsync-on-rewrite") == "yes":
         yield Finding(
             "risk",

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, ErrorKind, KafkaError
 from redbroker.engine.redis.resp import CRLF, Payload, ScriptPrefix, encode
 from redbroker.engine.storage import Argument, PendingReply
 
@@ -37,14 +37,14 @@ class Command(PendingReply):
     # The connection calls this with the reply, unless that is an error. Subclasses replace it.
     receive = asyncio.Future.set_result
 
-    def fail(self, code: ErrorCode, message: str) -> None:
+    def fail(self, code: ErrorCode, message: str, *, kind: ErrorKind = "") -> None:
         """End the command with an error, unless it has ended already or its caller has cancelled it.
 
         The exception counts as retrieved, so asyncio does not log it. Callers often await only the first of several
         commands that fail together, or leave after a timeout.
         """
         if not self.done():
-            self.set_exception(KafkaError(code, message))
+            self.set_exception(KafkaError(code, message, kind=kind))
             self.exception()  # marks it as retrieved
 
     def fail_queue_full(self) -> None:

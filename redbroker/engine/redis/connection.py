@@ -18,10 +18,11 @@ from typing import Any, cast
 import hiredis
 
 from redbroker.base.errors import ErrorCode
-from redbroker.engine.health.rejections import CLOSED_IN_HANDSHAKE
 from redbroker.engine.redis.command import Command, ControlCommand, PromptCommand, end_control_commands
 from redbroker.engine.redis.connection_errors import (
-    ConnectionRejected,
+    VOTER_WRONG_PASSWORD,
+    ClosedInHandshake,
+    NoMaster,
     build_rejection,
     check_availability,
     quote_error,
@@ -51,7 +52,7 @@ NO_HANDSHAKE_MESSAGE = (
     " storage_url"
 )
 CLOSED_IN_HANDSHAKE_MESSAGE = (
-    f"the server has {CLOSED_IN_HANDSHAKE}, without a reason. Redis does that at its limit of"
+    "the server has closed the connection during the TLS handshake, without a reason. Redis does that at its limit of"
     " connections; fix: check maxclients. If this port has no TLS: a Redis Cluster needs tls-cluster yes, and another"
     " server redis:// in storage_url"
 )
@@ -352,7 +353,7 @@ async def open_connection(
             # With TLS 1.3, a server rejects a client after the handshake. Its reset can hide the alert that says why.
             raise TimeoutError(RESET_AFTER_HANDSHAKE_MESSAGE) from None
         if access.tls is not None and isinstance(error, (*RESET_ERRORS, ssl.SSLEOFError)) and connection is None:
-            raise ConnectionRejected(CLOSED_IN_HANDSHAKE_MESSAGE) from None
+            raise ClosedInHandshake(CLOSED_IN_HANDSHAKE_MESSAGE) from None
         if access.tls is not None and isinstance(error, TimeoutError):
             # Without a connection object, the TLS handshake has not finished: the port may have no TLS.
             raise TimeoutError(NO_HANDSHAKE_MESSAGE if connection is None else "") from None
@@ -479,7 +480,7 @@ def check_login(address: Address, access: Access, login: Login, command: Argumen
 def _explain_login_error(address: Address, access: Access, login: Login, error_message: str) -> str:
     """Return the message for a failed AUTH, with its fix. It quotes an error that Redis itself does not use."""
     for_voters = access.setting == "storage_voters_password_file"
-    if "password of the voters" in error_message:  # the reply of a voter
+    if error_message == VOTER_WRONG_PASSWORD:
         if for_voters:
             return f"The voter {address} has another password: check {access.source}."
         return f"{address} is a voter, but no Redis server. fix: name the ports of the Redis servers"
@@ -510,7 +511,7 @@ def _explain_login_error(address: Address, access: Access, login: Login, error_m
 def read_master_ids(replication: Any, server: Any) -> frozenset[str]:
     """Return the replication id and the run id of a master, from its replies to INFO replication and INFO server.
 
-    If a reply is an error, its id is left out. Raises ConnectionError if the server is a replica.
+    If a reply is an error, its id is left out. Raises NoMaster if the server is a replica.
 
     Callers compare such sets to notice that an address leads to another server. A running server can change its
     replication id, but not its run id. So two sets without a common id are from different servers.
@@ -518,6 +519,6 @@ def read_master_ids(replication: Any, server: Any) -> frozenset[str]:
     replication_info = parse_info(replication) if isinstance(replication, bytes) else {}
     server_info = parse_info(server) if isinstance(server, bytes) else {}
     if replication_info and replication_info.get("role") != "master":
-        raise ConnectionError("is a replica, its master is needed")
+        raise NoMaster("is a replica, its master is needed")
     ids = {replication_info.get("master_replid", ""), server_info.get("run_id", "")}
     return frozenset(ids - {""})

@@ -1,14 +1,18 @@
 """Reports why a server does not serve a new connection: in its own words, with a fix, and without the password."""
 
+from collections.abc import Iterable
 from typing import Any
 
 import hiredis
 
 from redbroker.base.echoes import hide_password
+from redbroker.base.errors import ErrorKind
 from redbroker.engine.health.rejections import LASTING_REJECTIONS, REJECTIONS, find_connection_rejection
 from redbroker.engine.redis.credentials import Login
 
 QUOTE_LENGTH_MAX = 200
+VOTER_WRONG_PASSWORD = "WRONGPASS this is not the password of the voters"
+"""A voter's reply to a wrong password. Never change it: each release tells a voter from a Redis server by it."""
 
 
 class ConnectionRejected(ConnectionError):
@@ -25,6 +29,25 @@ class ConnectionRejected(ConnectionError):
     def needs_repair(self) -> bool:
         """Whether the server may stay like this until an operator acts."""
         return self.reason in LASTING_REJECTIONS
+
+
+class ClosedInHandshake(ConnectionRejected):
+    """The server has closed the connection during the TLS handshake. A full Redis does that, and so may a proxy."""
+
+
+class NoMaster(ConnectionError):
+    """The server is a replica, but its master is needed."""
+
+
+def classify_connection_errors(errors: Iterable[BaseException | None]) -> ErrorKind:
+    """Return the kind for a KafkaError that reports these failed connections. The errors behind them count, too."""
+    known_errors = [error for error in errors if error is not None]
+    causes = [*known_errors, *(error.__cause__ for error in known_errors)]
+    if any(isinstance(cause, ClosedInHandshake) for cause in causes):
+        return "redis_closed_handshake"
+    if any(isinstance(cause, NoMaster) for cause in causes):
+        return "redis_is_replica"
+    return "redis_unreachable"
 
 
 def check_availability(reply: Any, login: Login) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.redis.connection import IDENTITY_COMMANDS, read_master_ids
+from redbroker.engine.redis.connection_errors import classify_connection_errors
 from redbroker.engine.redis.queries import TIMEOUT_S, ask, describe_connection_error, read_info
 from redbroker.engine.redis.replicas import Replica, parse_replication_clients
 from redbroker.engine.redis.target import Access, Target
@@ -127,7 +128,9 @@ def _combine_errors(failures: list[tuple[Address, Exception]]) -> StorageError:
         if isinstance(error, StorageError):
             return error
     reasons = "; ".join(sorted(f"{address}: {describe_connection_error(error)}" for address, error in failures))
-    return StorageError(ErrorCode.BROKER_NOT_AVAILABLE, f"No Redis master can be reached by storage_url ({reasons}).")
+    message = f"No Redis master can be reached by storage_url ({reasons})."
+    kind = classify_connection_errors(error for _, error in failures)
+    return StorageError(ErrorCode.BROKER_NOT_AVAILABLE, message, kind=kind)
 
 
 async def find_replicas(info: bytes, access: Access) -> tuple[Replica, ...]:

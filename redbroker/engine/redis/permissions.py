@@ -240,16 +240,20 @@ def _check_missing_commands(
 ) -> list[Finding]:
     """Return a finding for each command that a master does not run. Raise `StorageError` if one is essential."""
     reasons = {}
+    forbidden_names = set()  # those that the ACL of the user forbids
     for name, error_message in errors.items():
-        _, message = translate(error_message)
+        code, message = translate(error_message)
         reasons[name] = message.removesuffix(ACL_FIX).rstrip(". ")
+        if code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED and name not in result.unknown:
+            forbidden_names.add(name)
+    forbidden_names.update(result.denied_with_fewer_arguments)
     reasons |= dict.fromkeys(result.unknown, "it does not know this command")
     reasons |= dict.fromkeys(result.denied_with_fewer_arguments, "its user may not")
     findings = []
     for name, reason in reasons.items():
         if name in unneeded:
             continue
-        fix = ACL_FIX.rstrip(".") if "user may not" in reason else ENABLE_FIX
+        fix = ACL_FIX.rstrip(".") if name in forbidden_names else ENABLE_FIX
         command = name.split()[0]  # a probe can be named like "TIME in scripts"
         if command in CORE_COMMANDS:
             message = f"Redis at {server} does not run {name} ({reason}), which RedBroker needs; fix: {fix}."

@@ -32,7 +32,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command, ControlCommand, FailFastCommand
 from redbroker.engine.redis.connection import Connection, Owner
-from redbroker.engine.redis.connection_errors import ConnectionRejected
+from redbroker.engine.redis.connection_errors import ConnectionRejected, classify_connection_errors
 from redbroker.engine.redis.target import Target
 from redbroker.engine.redis.tls import suggest_tls_fix
 from redbroker.engine.storage import Address, Argument, StorageError
@@ -399,7 +399,8 @@ class Pipeline(Owner):
         reason = "connecting"
         if self.error is not None:
             reason = _describe_error(self.error)
-        command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, f"Redis {self.address} is unreachable: {reason}.")
+        message = f"Redis {self.address} is unreachable: {reason}."
+        command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, message, kind=classify_connection_errors([self.error]))
 
     def _has_commands(self) -> bool:
         """Return whether any command is queued or waits for its reply."""

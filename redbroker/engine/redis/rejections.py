@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.engine.health.rejections import parse_rejection_reason
+from redbroker.engine.redis.connection_errors import NoMaster
 from redbroker.engine.storage import parse_info
 
 if TYPE_CHECKING:
@@ -28,7 +29,8 @@ async def read_rejections(keys: Mapping[Pipeline, bytes], timeout_s: float | Non
     for pipeline, key in keys.items():
         address = str(pipeline.address)
         if pipeline.connection is None:
-            reasons[address] = parse_rejection_reason(str(pipeline.error))
+            is_replica = isinstance(pipeline.error, NoMaster)
+            reasons[address] = "replica" if is_replica else parse_rejection_reason(str(pipeline.error))
             continue
         commands: list[tuple[Argument, ...]] = [("EVAL", WRITE_PROBE, 1, key)]
         if cluster:

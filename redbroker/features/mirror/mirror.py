@@ -29,7 +29,7 @@ from redbroker.features.mirror.group_copy import GroupCopy
 from redbroker.features.mirror.heartbeats import MirrorSigns
 from redbroker.features.mirror.left import count_records_left
 from redbroker.features.mirror.partition_copy import PartitionCopy, find_copied_end
-from redbroker.features.mirror.record_copy import CREATED_AGAIN, TAKEN, Copies
+from redbroker.features.mirror.record_copy import CREATED_AGAIN, Copies
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -79,7 +79,7 @@ class Mirror:
         self._source = source
         self._patterns = patterns
         self._heartbeats = MirrorSigns(engine.storage, engine.settings.key_prefix)
-        self._copies = Copies(source, self._reject, on_copied)
+        self._copies = Copies(source, self._reject, self._leave_to_other_mirror, on_copied)
         self._configs = ConfigCopy(engine, source)
         self._groups = GroupCopy(engine)
         self._log = RateLimitedLog(log)
@@ -301,7 +301,7 @@ class Mirror:
         self._drop_ended_topics()
         taken_topics = await self._heartbeats.renew(self.topics)
         for name in taken_topics:
-            self._reject(name, TAKEN)
+            self._leave_to_other_mirror(name)
         await self._take_over()
         kafka_ids = await self._source.load_topic_ids(kafka_topics)
         active_names = kafka_topics.keys() - self._rejections.keys() - self.finished
@@ -474,19 +474,18 @@ class Mirror:
         ]
 
     def _reject(self, name: str, reason: str) -> None:
-        """Stop copying a topic, and log the reason once. Later refreshes skip the topic.
-
-        The reason `TAKEN` means that another mirror process copies it now. Then this one begins to watch that mirror's
-        heartbeat, to take over when it stops.
-        """
+        """Stop copying a topic, and log the reason once. Later refreshes skip the topic."""
         if name not in self._rejections:
-            sentence = f"Topic {name} is not copied: {reason}"
-            self._rejections[name] = sentence
-            if reason is TAKEN:
-                self._other_mirrors[name] = _OtherMirror(heartbeat=b"", since_s=0.0)  # no heartbeat was read yet
-                self._log.add(TAKEN, logging.INFO, "%s.", sentence)
-            else:
-                log.warning("%s.", sentence)
+            self._rejections[name] = f"Topic {name} is not copied: {reason}"
+            log.warning("%s.", self._rejections[name])
+        self._copies.forget(name)
+
+    def _leave_to_other_mirror(self, name: str) -> None:
+        """Stop copying a topic that another mirror has taken, and watch its heartbeat, to take over when it stops."""
+        if name not in self._rejections:
+            self._rejections[name] = f"Topic {name} is not copied: another mirror copies it now"
+            self._other_mirrors[name] = _OtherMirror(heartbeat=b"", since_s=0.0)  # no heartbeat was read yet
+            self._log.add("taken", logging.INFO, "%s.", self._rejections[name])
         self._copies.forget(name)
 
     def _forget(self, name: str) -> None:

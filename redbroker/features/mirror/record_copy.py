@@ -31,8 +31,7 @@ PARTITIONS_AT_ONCE = 500
 ROUTINE_ERRORS = (ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.UNKNOWN_PRODUCER_ID)
 """After these errors, a partition only has to continue at its log end."""
 
-# Reasons why a topic is not copied:
-TAKEN = "another mirror copies it now"
+# A reason why a topic is not copied:
 CREATED_AGAIN = (
     "it is a mirror of another cluster, or was created again in Kafka. fix: if the topic here is not needed, delete it"
     " and start again"
@@ -45,15 +44,20 @@ class Copies:
     """Copies the records of all mirrored partitions."""
 
     def __init__(
-        self, source: Source, reject: Callable[[str, str], object], on_copied: Callable[[int], object]
+        self,
+        source: Source,
+        reject: Callable[[str, str], object],
+        on_taken: Callable[[str], object],
+        on_copied: Callable[[int], object],
     ) -> None:
         """Begin without partitions.
 
-        `reject` is called with a topic that cannot be copied, and the reason. `on_copied` is called with the number of
-        records that were just copied.
+        `reject` is called with a topic that cannot be copied, and the reason. `on_taken` is called with a topic that
+        another mirror copies now. `on_copied` is called with the number of records that were just copied.
         """
         self._source = source
         self._reject = reject
+        self._on_taken = on_taken
         self._on_copied = on_copied
         self._copies: dict[TopicPartition, PartitionCopy] = {}
         self._partitions_by_topic: dict[str, set[TopicPartition]] = {}
@@ -227,7 +231,7 @@ class Copies:
         if error.code in ROUTINE_ERRORS:
             return
         if error.code is ErrorCode.INVALID_PRODUCER_EPOCH:
-            self._reject(partition.topic, TAKEN)
+            self._on_taken(partition.topic)
         elif error.retriable:
             self._log.add(error.code, logging.WARNING, "%s waits: %s", partition, error.message)
         else:

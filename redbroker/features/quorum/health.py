@@ -32,8 +32,10 @@ def assess_health(overview: Overview) -> Health:
     state = report.state
     for shard_index, shard_copies in enumerate(overview.shards):
         shard = state.shards[shard_index]
-        if reason := _explain_stopped_writes(shard_index, shard, shard_copies, state.copies_needed(shard)):
-            if state.failover_paused and ". fix: " not in reason:
+        if reason := _explain_needed_election(shard_index, shard, shard_copies):
+            return Health(STOPPED, reason, stops_writes=True)
+        if reason := _explain_waiting_writes(shard_index, shard_copies, state.copies_needed(shard)):
+            if state.failover_paused:
                 reason += f", and failovers are paused. fix: start its servers, then {RESUME}"
             return Health(STOPPED, reason, stops_writes=True)
 
@@ -69,8 +71,8 @@ def assess_health(overview: Overview) -> Health:
     return Health(WELL, sentence)
 
 
-def _explain_stopped_writes(shard_index: int, shard: Shard, copies: Sequence[Copy], copies_needed: int) -> str:
-    """Return why a shard accepts no writes with acks=all, or an empty string if it does."""
+def _explain_needed_election(shard_index: int, shard: Shard, copies: Sequence[Copy]) -> str:
+    """Return why a person must elect the master of a shard, with the command, or an empty string if none must."""
     if reason := _explain_lost_data(shard_index, shard, copies):
         return reason
     if restored_address := next((copy.address for copy in copies if copy.restored), None):
@@ -79,6 +81,11 @@ def _explain_stopped_writes(shard_index: int, shard: Shard, copies: Sequence[Cop
             f" backup. fix: to continue with them: redbroker cluster elect {shard_index} {restored_address}"
             " --accept-loss"
         )
+    return ""
+
+
+def _explain_waiting_writes(shard_index: int, copies: Sequence[Copy], copies_needed: int) -> str:
+    """Return for which servers the writes with acks=all to a shard wait, or an empty string if they do not."""
     if not any(copy.is_master and copy.replies for copy in copies):
         return f"shard {shard_index} has no master that replies"
     if not any(copy.is_master and copy.in_sync for copy in copies):

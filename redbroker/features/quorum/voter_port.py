@@ -13,6 +13,7 @@ from typing import Any
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.ports import open_port
+from redbroker.engine.redis.connection_errors import VOTER_WRONG_PASSWORD
 from redbroker.features.quorum.port_access import PortAccess
 
 log = logging.getLogger(__name__)
@@ -168,7 +169,7 @@ class VoterPort:
             if command == "AUTH":
                 password = arguments[-1] if arguments else b""
                 logged_in = self._access.open_to_anyone or self._access.accepts(password)
-                reply: Any = b"OK" if logged_in else CommandError("WRONGPASS this is not the password of the voters")
+                reply: Any = b"OK" if logged_in else CommandError(VOTER_WRONG_PASSWORD)
             elif not logged_in:
                 reply = CommandError("NOAUTH this voter needs a password")
             else:

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 INT_MAX = 2**31 - 1
 LONG_MAX = 2**63 - 1
-NO_WHOLE_NUMBER = "expected a whole number"
 
 Check = Callable[[str], str]
 
@@ -91,6 +90,10 @@ class ConfigDescription(NamedTuple):
 # --- checks ---------------------------------------------------------------------------------------------------
 
 
+class NoWholeNumber(ValueError):
+    """A config needs a whole number, and has got something else, such as a number with a unit."""
+
+
 def accept_any(value: str) -> str:
     """Return the value unchanged. This is the check of a config that accepts every string."""
     return value
@@ -109,7 +112,7 @@ def make_range_check(minimum: int, maximum: int) -> Check:
 
     def check(value: str) -> str:
         if not re.fullmatch(r"[+-]?\d{1,20}", value, re.ASCII):
-            raise ValueError(NO_WHOLE_NUMBER)
+            raise NoWholeNumber("expected a whole number")
         number = int(value)
         if number < minimum:
             raise ValueError(f"the minimum is {minimum}")

@@ -16,11 +16,11 @@ from redbroker.base.units import SIZE_EXAMPLES, TIME_EXAMPLES, parse_size_bytes
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, RULES, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import (
     LONG_MAX,
-    NO_WHOLE_NUMBER,
     Config,
     ConfigDescription,
     ConfigSource,
     ConfigType,
+    NoWholeNumber,
     SourcedValue,
     Synonym,
     accept_any,
@@ -179,7 +179,7 @@ def _parse_value(table: Mapping[str, Config], resource: str, name: str, value: C
         return config.check(format_config_value(value).strip())
     except ValueError as error:
         reason = str(error)
-        if reason == NO_WHOLE_NUMBER and isinstance(value, str):
+        if isinstance(error, NoWholeNumber) and isinstance(value, str):
             unit = name.rpartition(".")[2]
             reason += UNIT_HINTS.get(unit, "")
         elif isinstance(value, timedelta) and name.endswith(".ms"):

@@ -78,3 +78,22 @@ WITHOUT_EFFECT: Mapping[str, Config] = {
         _define("transaction.partition.verification.enable", BOOLEAN, "true", "workers always verify partitions"),
     )
 }
+TOPIC_CONFIGS_WITHOUT_EFFECT = frozenset(
+    {
+        "file.delete.delay.ms",
+        "flush.messages",
+        "flush.ms",
+        "follower.replication.throttled.replicas",
+        "index.interval.bytes",
+        "leader.replication.throttled.replicas",
+        "max.decompressed.message.bytes",
+        "preallocate",
+        "remote.copy.lag.bytes",
+        "remote.copy.lag.ms",
+        "segment.bytes",
+        "segment.index.bytes",
+        "segment.jitter.ms",
+        "unclean.leader.election.enable",
+    }
+)
+"""The configs of a topic that are stored and change nothing. Their documentation in `TOPIC_CONFIGS` says why."""

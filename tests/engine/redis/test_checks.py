@@ -1,6 +1,7 @@
 """Each bad setting is found, with its level and a fix."""
 
 import uuid
+from dataclasses import replace
 
 import pytest
 
@@ -171,7 +172,8 @@ def test_strict_rejects_risks_but_not_notes():
 
 
 def test_a_user_without_config_set_is_not_advised_to_turn_on_appendonly_by_a_restart() -> None:
-    finding = Finding("risk", "a:1", "appendonly is no", "a restart loses records", "CONFIG SET appendonly yes")
+    [found] = findings(config={"appendonly": "no"})
+    finding = replace(found, sentence="other words")
     fix = reword_without_config_set(finding, managed=False, replicated=False).fix
     assert "administrator run CONFIG SET appendonly yes and CONFIG REWRITE" in fix
     assert "Redis starts empty" in fix

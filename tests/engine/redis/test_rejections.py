@@ -63,7 +63,6 @@ async def test_a_cluster_without_a_slot_rejects_writes_on_all_masters() -> None:
     [
         ("MISCONF Errors writing to the AOF file: No space left on device", "append-only-file"),
         ("LOADING Redis is loading the dataset in memory", "loading"),
-        ("is a replica, its master is needed", "replica"),
         ("ERR unknown command", None),
         ("1", None),
     ],

@@ -58,5 +58,6 @@ def describe_stopped_move(view: ClusterView, move: StoppedMove, contents: Sequen
         loses=f"requests for {names} can fail. These commands {effect}{commands.describe_login()}",
         fix=join_commands(lines),
         problem_kind="open_slot",
+        slot=slot,
         is_tolerated=not source.owns(slot) or (is_target_empty and slot not in source.migrating),
     )

@@ -106,7 +106,7 @@ def _describe_rejection(master: Master) -> Problem:
     else:
         rejected = "all writes"
         consequence = "No record, commit or topic can be stored."
-    return build_problem(
+    problem = build_problem(
         "redis_rejects_writes",
         "critical",
         "redis",
@@ -115,6 +115,8 @@ def _describe_rejection(master: Master) -> Problem:
         effect=f"{capitalize(cause)}. {consequence}",
         remedy=f"{capitalize(fix)}.",
     )
+    problem["rejects"] = master.rejects
+    return problem
 
 
 def _find_memory_problems(master: Master) -> Iterator[Problem]:

@@ -186,7 +186,8 @@ class CommandRouter:
             self.routes.refusal = Refusal(message)  # this version would misread the data, so all later commands fail
         if kafka_code is ErrorCode.NOT_ENOUGH_REPLICAS:
             self.masters.refresh_soon()  # a former master has no replicas, and scripts check that before they write
-        command.fail(kafka_code, message)
+        has_lost_data = code == ErrorCode.KAFKA_STORAGE_ERROR.name  # our scripts return this code for nothing else
+        command.fail(kafka_code, message, kind="redis_lost_data" if has_lost_data else "")
 
     def _redirect(self, pipeline: Pipeline, command: Command, error_message: str) -> None:
         """Follow MOVED, which gives a slot another master, or ASK, which sends only this command elsewhere."""

@@ -5,7 +5,7 @@ process that waits for the result asks from time to time what has become of the 
 that ended it, or Redis, has stopped meanwhile.
 """
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.features.jobs.app.stores import get_queue_store
@@ -15,9 +15,18 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.engine.shares.delayed import RecordLocation
 
-__all__ = ["AwaitedJob"]
+__all__ = ["AwaitedJob", "Gone"]
 
 TOPIC_DELETED_CODES = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
+
+
+class Gone(NamedTuple):
+    """Why a job can no longer get a result."""
+
+    reason: str
+    """A key of `REASONS`, such as "cancelled"."""
+    error: bytes
+    """The encoded error that stands for its result."""
 
 
 class AwaitedJob:
@@ -33,8 +42,8 @@ class AwaitedJob:
         self._location = location
         self._stores_result = is_new
 
-    async def find_error_if_gone(self) -> bytes | None:
-        """Return an encoded error that says why no result can come any more, or None if one can. Raises KafkaError."""
+    async def find_why_gone(self) -> Gone | None:
+        """Return why no result can come any more, or None if one can. Raises KafkaError."""
         try:
             store = get_queue_store(self._sender, self._queue)
             # The reason is an empty string if a result can still come.
@@ -44,6 +53,6 @@ class AwaitedJob:
                 raise
             reason = "lost"
         if reason:
-            return encode_no_result(self._location.id, self._queue, reason)
+            return Gone(reason, encode_no_result(self._location.id, self._queue, reason))
         self._stores_result = True  # the job has `result=`, so the next call need not check for it
         return None

@@ -34,6 +34,7 @@ ERROR_PREFIX = b"!"
 """The first byte of a stored result says whether a value in JSON or an error message follows."""
 BYTES_MAX = 1 << 20
 SUCCEEDED_BUT = "The job has succeeded, but"
+"""These words are a stored code: never change them, because each release knows a success by them."""
 UNSTORED_PREFIX = ERROR_PREFIX + SUCCEEDED_BUT.encode()
 """The beginning of the stored error of a function that has returned a value which cannot be stored."""
 UNTYPED = (type(None), Any, inspect.Signature.empty)

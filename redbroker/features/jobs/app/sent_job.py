@@ -16,7 +16,7 @@ from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import KafkaError
 from redbroker.client.serializers import JSON, describe_error
 from redbroker.engine.shares.delayed import RecordLocation
-from redbroker.features.jobs.app.awaited_job import AwaitedJob
+from redbroker.features.jobs.app.awaited_job import AwaitedJob, Gone
 from redbroker.features.jobs.app.duplicates import parse_first_id
 from redbroker.features.jobs.app.job_results import JobError, decode_result, has_succeeded
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, report_poll, report_result_wait
@@ -355,17 +355,20 @@ class SentJob[R = Any]:
         If the result itself has just been stored, this returns it.
         """
         job = await self._load()
+        if job is not None and job.state.value:
+            return job.state.value
+        gone = None
         if job is not None:
-            return job.state.value or await self._find_error_if_gone(job.state)
-        if self._awaited is None:
-            return None
-        return await self._awaited.find_error_if_gone()
+            gone = await self._find_why_gone(job.state)
+        elif self._awaited is not None:
+            gone = await self._awaited.find_why_gone()
+        return gone.error if gone else None
 
-    async def _find_error_if_gone(self, state: StoredJob) -> bytes | None:
-        """Return an encoded error if a job seems to wait by its `state`, but has left its queue. Otherwise None."""
+    async def _find_why_gone(self, state: StoredJob) -> Gone | None:
+        """Return why a job has left its queue although it seems to wait by its `state`. None if it has not."""
         seems_to_wait = state.value is None and not state.is_running
         if seems_to_wait and self._awaited is not None:
-            return await self._awaited.find_error_if_gone()
+            return await self._awaited.find_why_gone()
         return None
 
     async def _load_status(self) -> JobStatus | None:
@@ -381,11 +384,11 @@ class SentJob[R = Any]:
     async def _find_status(self, job: LoadedJob) -> JobStatus:
         """Return the status for the loaded state. A job that has left its queue without a result has ended."""
         state = job.state
-        gone_error = await self._find_error_if_gone(state)
-        if gone_error is not None:
+        gone = await self._find_why_gone(state)
+        if gone is not None:
             state = await self._store.read(self.id) or state  # the job may have left its queue by ending just now
-            is_cancelled = state.value is None and gone_error == encode_no_result(self.id, state.queue, "cancelled")
-            state = state._replace(value=state.value or gone_error, cancel=state.cancel or is_cancelled)
+            is_cancelled = state.value is None and gone.reason == "cancelled"
+            state = state._replace(value=state.value or gone.error, cancel=state.cancel or is_cancelled)
         return self._build_status(state, job.origin)
 
     def _build_status(self, state: StoredJob, origin: Origin) -> JobStatus:
@@ -434,7 +437,7 @@ class SentJob[R = Any]:
         """Cancel the job whose state is loaded. Return False if it has ended without being cancelled."""
         state = job.state
         if not state.cancel:
-            has_ended = state.value or await self._find_error_if_gone(state)
+            has_ended = state.value or await self._find_why_gone(state)
             if has_ended:
                 return False
         unknown_location = (None, 0, self.id, NO_OFFSET, "")  # without a topic, the store knows only the id

@@ -23,6 +23,7 @@ from redbroker.wire.records import iter_records
 
 HEADER_VALUE = re.compile(rb"\+?\d{1,18}")
 EXPIRED_ERROR = "The job has expired: it did not start within its expires=."
+"""Stored as the error of an expired job. It is a code: never change it, because each release knows expiry by it."""
 EXPIRED_RESULT = b"!" + EXPIRED_ERROR.encode()
 """The stored result of a job that has expired. Like any error, it begins with `!`."""
 

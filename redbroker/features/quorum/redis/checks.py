@@ -59,9 +59,7 @@ def check_copy(
 def check_new_copy(server: str, info: Mapping[str, str], config: Mapping[str, str] | None) -> list[Finding]:
     """Check a server before it becomes a copy: what can lose records, and how its replicas catch up."""
     replica_findings = check_replica(server, info, config, voters=True)
-    findings = [
-        finding for finding in replica_findings if finding.level == "risk" or finding.sentence.startswith("appendfsync")
-    ]
+    findings = [finding for finding in replica_findings if finding.level == "risk" or finding.kind == "lazy_fsync"]
     if info.get("role") == "master" and info.get("cluster_enabled") != "1":
         findings.append(
             Finding(
@@ -109,7 +107,7 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
             problem_kind="voters",
         )
     for voter, error in report.errors.items():
-        has_empty_disk = "emptied" in error
+        has_empty_disk = voter in report.emptied_voters
         yield Finding(
             "note",
             voters[voter],

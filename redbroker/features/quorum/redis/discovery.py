@@ -68,6 +68,7 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
     """
     voters: dict[int, VoterStatus] = {}
     errors: dict[int, str] = {}
+    emptied_voters: set[int] = set()
     state = known_state
     newest_entry = Entry()
 
@@ -83,6 +84,7 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
             errors[voter] = f"is voter {status.voter} of another cluster, {status.cluster_id}"
         else:
             errors[voter] = "belongs to no cluster: its disk was emptied"
+            emptied_voters.add(voter)
 
     while unasked := state.voters.keys() - voters.keys() - errors.keys():
         await asyncio.gather(*(ask_voter(voter, state.voters[voter]) for voter in unasked))
@@ -93,7 +95,7 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
     # The newest state may no longer have some of the voters that were asked.
     member_statuses = {voter: voters[voter] for voter in sorted(voters) if voter in state.voters}
     member_errors = {voter: errors[voter] for voter in sorted(errors) if voter in state.voters}
-    return QuorumReport(state, member_statuses, member_errors)
+    return QuorumReport(state, member_statuses, member_errors, frozenset(emptied_voters & state.voters.keys()))
 
 
 def as_full_state(state: VotedState) -> QuorumState:

@@ -42,6 +42,8 @@ class QuorumReport:
     """The voters that have replied, by id."""
     errors: Mapping[int, str]
     """Why the others are missing: they do not reply, or belong to no cluster or to another one."""
+    emptied_voters: frozenset[int] = frozenset()
+    """Those of the missing voters that belong to no cluster, because their disk was emptied."""
 
     @property
     def term(self) -> int:

@@ -28,8 +28,6 @@ from typing import NamedTuple
 
 from redbroker.features.quorum.rules.state import Shard
 
-ALL_RESTARTED = "all copies were restarted"
-
 
 @dataclass(frozen=True, slots=True)
 class Observation:
@@ -156,7 +154,7 @@ def decide(
         candidates = [copy for copy in intact_copies if copy != shard.master]
         if candidates:
             return _elect(shard, copies_min, observations, candidates)
-        return _recover_from_disk(shard, observations)
+        return _recover_from_disk(shard, observations, cause="all copies were restarted")
     if not master.is_master or master.list_version != (shard.epoch, term):
         return [Lead(shard.master, required=frozenset(shard.in_sync))]
     if len(shard.in_sync) > copies_min:
@@ -231,10 +229,10 @@ def _elect(shard: Shard, copies_min: int, observations: Observations, candidates
     return [Store(elected, f"{new_master} is the new master: {shard.master} {fault}")]
 
 
-def _recover_from_disk(shard: Shard, observations: Observations) -> list[Step]:
+def _recover_from_disk(shard: Shard, observations: Observations, *, cause: str) -> list[Step]:
     """Return the step that selects a master by the data on its disk, or no step if that is not safe.
 
-    This is for a shard whose in-sync copies were all restarted, or do not respond.
+    This is for a shard whose in-sync copies were all restarted, or do not respond. `cause` says that in the log.
 
     If each write was on disk at once (`durable`), the files of all in-sync copies have every acknowledged write, unless
     a disk was lost. Such a copy has no copy list, or an old one. So the last master continues if its list is of this
@@ -269,7 +267,7 @@ def _recover_from_disk(shard: Shard, observations: Observations) -> list[Step]:
         if only_others_have_list or best.empty or any(copy not in responding for copy in must_respond):
             return []
     outcome = "stays the master" if new_master == shard.master else "is the new master"
-    reason = f"{new_master} {outcome}: {ALL_RESTARTED}"
+    reason = f"{new_master} {outcome}: {cause}"
     if not all_durable:
         reason += ". Writes that were not on disk may be lost: set appendonly yes and appendfsync always"
     in_sync = {**shard.in_sync, new_master: best.run_id}
@@ -278,9 +276,9 @@ def _recover_from_disk(shard: Shard, observations: Observations) -> list[Step]:
 
 def _await_master(shard: Shard, observations: Observations) -> list[Step]:
     """Return the step that lets a restarted master continue with the data on its disk, or no step."""
-    match _recover_from_disk(shard, observations):
+    match _recover_from_disk(shard, observations, cause="it was restarted while failovers are paused"):
         case [Store(recovered, reason)] if recovered.master == shard.master:
-            return [Store(recovered, reason.replace(ALL_RESTARTED, "it was restarted while failovers are paused"))]
+            return [Store(recovered, reason)]
         case _:
             return []
 

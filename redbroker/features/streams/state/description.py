@@ -15,7 +15,10 @@ from redbroker.base.errors import make_later_version_error
 PRIVATE = "private"
 """The kind of stores that only their operator understands."""
 RENAMED = "a store of another name"
-"""The `operation` of a placeholder in a stored description. It stands for no store, and is dropped when it is read."""
+"""The `operation` of a placeholder in a stored description. It stands for no store, and is dropped when it is read.
+
+It is a stored code: never change it.
+"""
 
 RecordId = tuple[int, int, int]
 """The partition, offset and timestamp of a record. A later record at the same offset has another timestamp."""

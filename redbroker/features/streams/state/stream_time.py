@@ -40,6 +40,7 @@ which decides whether it is late, then with the time of that earlier record.
 INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, RESENT_HEADER, CORRECTED_HEADER, *HIDDEN_HEADERS))
 IDLE_CAUSE = "the clock, because of idle="
 QUIET_CAUSE = "the other partitions, while that of the record was silent"
+"""Both causes are codes in the stored state of a task: never change them."""
 SavedTime = tuple[int, int, int, Mapping[str, int]]
 
 

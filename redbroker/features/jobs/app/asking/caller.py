@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from redbroker.app.sending.app_loop import NotStartedError
 from redbroker.base.background import TaskSet
@@ -58,7 +58,7 @@ BEGUN = "A worker has begun it, so it may still succeed."
 class Request:
     """One request. Its time begins when this object is created.
 
-    `without_reply` says what is known if the time is over now. It is None once the request is stored.
+    `state` says how far it has come: it is "unconfirmed" from its append until Redis has confirmed that.
     """
 
     value: Any
@@ -68,7 +68,7 @@ class Request:
     timeout_ms: int
     id: str = field(default_factory=new_id)
     began_s: float = field(default_factory=time.monotonic)
-    without_reply: str | None = NOT_SENT
+    state: Literal["not_sent", "unconfirmed", "stored"] = "not_sent"
 
     @property
     def left_s(self) -> float:
@@ -124,7 +124,7 @@ class Caller:
                             return stored
             return await self._read_late_reply(request)
         except RequestTimeout, asyncio.CancelledError:
-            if request.without_reply != NOT_SENT:
+            if request.state != "not_sent":
                 # It must not belong to the caller's handler, whose calls have no time limit.
                 contextvars.Context().run(self._withdrawals.start, self._withdraw(request))
             raise
@@ -145,9 +145,9 @@ class Caller:
             (REQUEST_HEADER, reply_address),
         ]
         options = request.options
-        request.without_reply = UNCONFIRMED
+        request.state = "unconfirmed"
         await self._append(options.topic, request.value, options.key, join_headers(options, job_headers))
-        request.without_reply = None
+        request.state = "stored"
 
     async def _wait(self, request: Request, wait_for_reply: WaitForReply) -> bytes | None:
         """Wait for the encoded reply. Return None if the request has expired. A calling job lends its slot."""
@@ -158,8 +158,10 @@ class Caller:
 
     async def _read_late_reply(self, request: Request) -> bytes:
         """Return a reply that has come at the last moment. Otherwise raise RequestTimeout with what is known."""
-        if request.without_reply is not None:
-            raise self._build_timeout(request, request.without_reply)
+        if request.state == "not_sent":
+            raise self._build_timeout(request, NOT_SENT)
+        if request.state == "unconfirmed":
+            raise self._build_timeout(request, UNCONFIRMED)
         try:
             async with asyncio.timeout(LAST_READ_S):
                 state = await get_queue_store(self._sender, self._queue).read(request.id)
