@@ -11,7 +11,8 @@ from typing import Any
 
 from bench.clients import run
 from redbroker import Admin, Consumer, OffsetAndMetadata, Producer, RedBroker, TopicPartition
-from redbroker.app.handlers.commit.commits import COUNTED_OFFSETS, OPEN
+from redbroker.app.handlers.commit.commits import COUNTED_OFFSETS
+from redbroker.app.handlers.commit.deliveries import OPEN
 
 TURNS = 9
 SECONDS_MAX = 120.0

@@ -69,8 +69,8 @@ FAULTS = {
     "the commits of a handler have no leader epoch": Planted(
         "service-cluster",
         "app/handlers/commit/commits.py",
-        "(offset, metadata, leader_epoch)",
-        "(offset, metadata, -1)",
+        "change.metadata, leader_epoch)",
+        "change.metadata, -1)",
     ),
     "a lost commit is not reported": Planted(
         "service-cluster",

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from redbroker import Aborted, Connection, Context, Fenced, Producer, RedBroker, Retry
-from redbroker.app.handlers.commit.commits import UNCERTAIN
 from redbroker.client.consumer import lost_commits
 from redbroker.client.remote.brokers import Brokers
 from tests.client.conftest import connection as connection
@@ -380,7 +379,7 @@ async def test_a_commit_that_is_lost_at_a_revocation_does_not_fail_the_subscript
         await asyncio.sleep(1)
         runner = instance_of(app).handlers[0]
         snapshot.restore()
-        runner.commits.partitions[FIRST].committed = UNCERTAIN  # as after a failed commit, so there is one to repeat
+        runner.commits.partitions[FIRST].note_sending()  # as after a failed commit, so there is one to repeat
         await runner.rebalances.on_revoked([FIRST])
     assert "the last commit has failed, so records may be handled again: FENCED_MEMBER_EPOCH" in caplog.text
 

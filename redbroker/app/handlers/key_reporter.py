@@ -56,11 +56,11 @@ class KeyReporter:
         self._consumer = consumer
         self._executor = executor
         self._requested_records = requested_records
-        self._requests = KeyRequests(executor, requested_records, _find_cause)
-        self._stored_answers: dict[str, Answer] = {}
+        self._requests = KeyRequests(executor, requested_records)
+        self._stored_answers: dict[str, Answer] = {}  # to the requests of operators, as of the last report
         self._is_due = asyncio.Event()
-        self._lasting_keys: list[ReportedKey] = []  # of the last report
-        self._former_keys: list[ReportedKey] = []
+        self._lasting_keys: list[ReportedKey] = []  # those of the last report that need a fix
+        self._former_keys: list[ReportedKey] = []  # such keys of partitions that have left the reports
 
     def wake(self) -> None:
         """Report soon. Call it when a key begins or ends to wait."""
@@ -111,6 +111,7 @@ class KeyReporter:
         await asyncio.sleep(GAP_S)  # a quick last attempt shows in this report already
 
     async def _store(self, member_id: str) -> None:
+        """Store this member's report of its waiting keys, and its answers to requests if these are open or new."""
         self._requests.update_answers()
         keys = _choose_keys(self._executor)
         await self._store_former_keys(member_id, keys)
@@ -123,7 +124,11 @@ class KeyReporter:
         self._stored_answers = answers
 
     async def _store_former_keys(self, member_id: str, keys: list[ReportedKey]) -> None:
-        """Keep the lasting keys of each partition that is no longer among `keys`: it may only have moved."""
+        """Store a second report with the keys that needed a fix, of each partition that is no longer among `keys`.
+
+        Such a partition may only have moved to another member, where its records have not failed yet. This also
+        remembers which of `keys` need a fix, for the next call.
+        """
         partitions = {(key.topic, key.partition) for key in keys}
         ended_keys = [key for key in self._lasting_keys if (key.topic, key.partition) not in partitions]
         if ended_keys:
@@ -141,8 +146,6 @@ def _choose_keys(executor: Executor) -> list[ReportedKey]:
     for work in executor.list_works():
         own_counts = defaultdict[str, int](int)
         for key, wait in work.waiting.waits.items():  # the oldest first. There can be 100,000, so do little for each
-            if not wait.cause:
-                wait.cause = _find_cause(wait.reason)
             own_counts[wait.cause] += 1
             if own_counts[wait.cause] <= KEYS_MAX:
                 candidates[wait.cause].append(describe_wait(work, key, wait))
@@ -156,15 +159,8 @@ def _choose_keys(executor: Executor) -> list[ReportedKey]:
     return take_turns(key_lists)
 
 
-def _find_cause(reason: str) -> str:
-    """Return a reason without its message, which can differ for each record: `KeyError (shop.py:41 in bill)`."""
-    error, bracket, location = reason.rpartition(" (")
-    if bracket and ".py:" in location:
-        return error.partition(":")[0] + bracket + location
-    return reason.partition(":")[0]
-
-
 def _describe_key(key: WaitingKey, cause: str, cause_count: int) -> ReportedKey:
+    """Return a waiting key for the report, without secrets. In all, `cause_count` keys wait for the same cause."""
     return ReportedKey(
         topic=key.partition.topic,
         partition=key.partition.partition,

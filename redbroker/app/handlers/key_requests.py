@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.error_text import hide_secrets
@@ -12,10 +12,10 @@ from redbroker.engine.reports.key_requests import Answer
 if TYPE_CHECKING:
     from redbroker.admin.reports.key_requests import RequestRow
     from redbroker.app.handlers.call.requested_records import RequestedRecords
-    from redbroker.app.handlers.order.backlog import Key
     from redbroker.app.handlers.order.executor import Executor
+    from redbroker.app.handlers.order.item import Key
     from redbroker.app.handlers.order.partition_work import PartitionWork
-    from redbroker.app.handlers.order.waiting_keys import Wait
+    from redbroker.app.handlers.order.waits import Wait
 
 KEYS_AT_ONCE = 1_000
 """After looking at so many keys, other tasks run."""
@@ -38,22 +38,21 @@ class ChosenKey(NamedTuple):
 
 
 class OpenRequest(NamedTuple):
-    """The keys whose attempt has not ended, and the number of the others for each field of `Answer`."""
+    """A request to try some waiting keys now. If it `gives_up`, a record that fails again becomes a dead letter."""
 
     gives_up: bool
     keys: list[ChosenKey]
+    """Those whose attempt has not ended."""
     counts: Counter[str]
+    """The number of the others, for each field of `Answer`."""
 
 
 class KeyRequests:
     """Begins each request once. It ends for a partition that moves away, where the records begin anew."""
 
-    def __init__(
-        self, executor: Executor, requested_records: RequestedRecords, find_cause: Callable[[str], str]
-    ) -> None:
+    def __init__(self, executor: Executor, requested_records: RequestedRecords) -> None:
         self._executor = executor
         self._requested_records = requested_records
-        self._find_cause = find_cause
         self._begun_ids: deque[str] = deque(maxlen=BEGUN_IDS_MAX)
         self._open: dict[str, OpenRequest] = {}
         self.answers: dict[str, Answer] = {}
@@ -61,6 +60,7 @@ class KeyRequests:
 
     @property
     def is_busy(self) -> bool:
+        """Whether a request still waits for the attempts that it has started."""
         return bool(self._open)
 
     async def begin_new(self, rows: Sequence[RequestRow], asked_ms: int, *, has_dlq: bool) -> bool:
@@ -75,17 +75,20 @@ class KeyRequests:
         return bool(new_rows)
 
     def update_answers(self) -> None:
-        """Count the attempts that have ended since the last call."""
-        for request_id, request in list(self._open.items()):
-            self._count_ended(request)
+        """Add the attempts that have ended since the last call to `answers`, and close the finished requests."""
+        for request_id, earlier_request in list(self._open.items()):
+            request = self._follow(earlier_request)
             self.answers[request_id] = Answer(**request.counts, pending=len(request.keys))
-            if not request.keys:
+            if request.keys:
+                self._open[request_id] = request
+            else:
                 del self._open[request_id]
         if not self._open:
             self._requested_records.stop_watching()
         self.answers = dict(list(self.answers.items())[-ANSWERS_MAX:])
 
     async def _choose_keys(self, row: RequestRow, until_ms: int) -> list[ChosenKey]:
+        """Return the waiting keys that match a request's topics, positions and cause, and had failed by `until_ms`."""
         positions = set(row["positions"])
         keys = []
         for chunk in split_into_chunks(list(self._executor.iter_waits()), KEYS_AT_ONCE):
@@ -94,14 +97,10 @@ class KeyRequests:
                     continue
                 if positions and format_record_position(*work.partition, wait.offset) not in positions:
                     continue
-                if not row["cause"] or self._has_cause(wait, row["cause"]):
+                if not row["cause"] or _has_cause(wait, row["cause"]):
                     keys.append(ChosenKey(work, key, wait))
             await asyncio.sleep(0)
         return keys
-
-    def _has_cause(self, wait: Wait, part: str) -> bool:
-        """Return whether the error contains a string, in one of the two forms that operators see."""
-        return part in hide_secrets(wait.reason) or part in hide_secrets(self._find_cause(wait.reason))
 
     def _start(self, keys: list[ChosenKey], *, gives_up: bool) -> list[ChosenKey]:
         """Let the records run soon. Return the keys with their present waits, without those that are done."""
@@ -118,22 +117,34 @@ class KeyRequests:
         self._executor.run_keys_soon((chosen.work, chosen.key) for chosen in started_keys)
         return started_keys
 
-    def _count_ended(self, request: OpenRequest) -> None:
+    def _follow(self, request: OpenRequest) -> OpenRequest:
+        """Return a request with the outcomes of the attempts that have ended, and without their keys.
+
+        A record that is to be given up, and waits again, had failed just before the request. Start it once more.
+        """
+        counts = request.counts.copy()
         pending_keys = []
-        overtaken_keys = []
+        repeated_keys = []
         for chosen in request.keys:
             work = chosen.work
             wait = chosen.find_wait()
-            if wait is None:
+            has_failed_again = wait is not chosen.wait
+            if wait is None:  # it is done
                 outcome = self._requested_records.get_outcome(work.partition, chosen.wait.offset)
-                request.counts[outcome] += 1
+                counts[outcome] += 1
                 self._requested_records.end_giving_up(work.partition, chosen.wait.offset)
-            elif wait is not chosen.wait and not request.gives_up:
-                request.counts["failed"] += 1
+            elif has_failed_again and not request.gives_up:
+                counts["failed"] += 1
             elif work.is_removed and chosen.key not in work.backlog.running_keys:
-                request.counts["moved"] += 1
-            elif wait is not chosen.wait:  # that attempt had already failed when the request came
-                overtaken_keys.append(chosen)
+                counts["moved"] += 1
+            elif has_failed_again:
+                repeated_keys.append(chosen)
             else:
                 pending_keys.append(chosen)
-        request.keys[:] = pending_keys + self._start(overtaken_keys, gives_up=True)
+        pending_keys += self._start(repeated_keys, gives_up=True)
+        return OpenRequest(request.gives_up, pending_keys, counts)
+
+
+def _has_cause(wait: Wait, part: str) -> bool:
+    """Return whether the error of a waiting record contains a string, in one of the two forms that operators see."""
+    return part in hide_secrets(wait.reason) or part in hide_secrets(wait.cause)

@@ -12,8 +12,8 @@ from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.commit.resent_events import ResentEvents
 from redbroker.app.handlers.commit.reset_limits import ResetLimits
 from redbroker.app.handlers.due_times import DueTimes
-from redbroker.app.handlers.order.backlog import NO_OFFSET, Key
 from redbroker.app.handlers.order.executor import Executor
+from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.record_loader import RecordLoader
 from redbroker.app.handlers.pauses import Pauses, seek_fetched
 from redbroker.app.handlers.read_limits import ReadLimits
@@ -219,7 +219,8 @@ class RecordReader:
             if partition in self._dropped_partitions:
                 return
         if partition not in self._executor.partitions:
-            self._done_notes.begin(partition, record.offset, self._executor.add_partition(partition))
+            backlog = self._executor.add_partition(partition, record.offset)
+            self._done_notes.begin(partition, record.offset, backlog)
         if partition in self._done_notes.catching_up:
             is_done = await self._done_notes.pass_over(partition, record, end_offset)
             if is_done or partition in self._dropped_partitions:
@@ -261,6 +262,6 @@ class RecordReader:
         commits = self._consumer.commits
         if not commits.has_commit(partition):
             return False
-        if commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET:  # the next commit stores that position anyway
+        if self._commits.find_reset_position(partition) is not None:  # the next commit stores that position anyway
             return False
         return bool(commits.list_due_steps({partition: self._consumer.polled_to(partition)}))

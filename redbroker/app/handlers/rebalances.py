@@ -85,8 +85,7 @@ class Rebalances(RebalanceListener):
         That is where the last run has stopped, if there was one. Retry topics begin at their start, even if
         `auto_offset_reset` is `latest`: no retry may be skipped.
         """
-        self._commits.forget(partitions)
-        self._commits.has_logged_recovery = False
+        self._commits.note_assigned(partitions)
         self._reader.add_partitions(partitions)
         self._group_start.note_assigned(partitions)
         self._reset_limits.note_assigned(partitions)

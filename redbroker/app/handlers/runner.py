@@ -39,9 +39,10 @@ from redbroker.app.handlers.due_steps import DueSteps
 from redbroker.app.handlers.health import SubscriptionHealth
 from redbroker.app.handlers.key_reporter import KeyReporter
 from redbroker.app.handlers.order.executor import Executor
+from redbroker.app.handlers.order.item import LEFT_IN_LOG
 from redbroker.app.handlers.order.key_guard import KeyGuard
 from redbroker.app.handlers.order.partition_work import Limits
-from redbroker.app.handlers.order.record_loader import LEFT_IN_LOG, RecordLoader
+from redbroker.app.handlers.order.record_loader import RecordLoader
 from redbroker.app.handlers.pauses import Pauses
 from redbroker.app.handlers.read_limits import AHEAD_RECORDS_MAX, ReadLimits
 from redbroker.app.handlers.reader import RecordReader
@@ -391,7 +392,7 @@ class SubscriptionRunner(Runner):
             limits,
             watch=self.outages,
             clock=sender.clock,
-            last_lone_offset=self.commits.last_unfinished_offset,
+            find_alone_end=self.commits.find_interrupted_end,
             find_function=self._functions.find,
             orders_all_keys=self._orders_all_keys,
             on_full_change=lambda partition: self.pauses.follow_executor(partition),

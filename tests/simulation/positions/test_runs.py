@@ -16,7 +16,7 @@ RESETS = "app/handlers/commit/reset_limits.py"
 SEEK = "admin/groups.py"
 DUE = "engine/groups/due.py"
 UNREAD = "engine/janitor/unread.py"
-NOTES = "app/handlers/commit/done_notes.py"
+NOTES = "app/handlers/commit/partition_notes.py"
 JOURNAL = "engine/rules/done_journal.py"
 FAULTS = {
     "done records are due": (2, Planted("wrong-due", DUE, "due=lag.records - lag.done,", "due=lag.records,")),

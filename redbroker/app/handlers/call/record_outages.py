@@ -7,7 +7,7 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch, format_reason
 from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.handlers.call.requested_records import RequestedRecords
-from redbroker.app.handlers.order.backlog import Key
+from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.partition_work import Failure, NotDone
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.base.types import TopicPartition

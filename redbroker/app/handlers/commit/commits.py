@@ -1,21 +1,6 @@
 """Commits of one subscription: the offsets that are done, and how often unfinished records were delivered.
 
-A record may kill the process that handles it, or block it until its partition is lost. Then the next member handles the
-same record, and so on. To stop that, the metadata of commits counts deliveries. Without failures this needs no extra
-write:
-
-    a member owns the partition      "open", in each of its commits
-    the partition is revoked         ""
-    it starts and finds "open"       The previous member died. For the next 1,000 offsets, each delivery is committed
-                                     before the handler runs: "open 3:1 7:2" means that the records 3 and 7 after the
-                                     committed offset were delivered once and twice.
-
-Records up to the last one that was delivered before are handled one at a time. Only the faulty record is delivered
-again and again, because the commit of its delivery covers the finished records around it.
-
-A batch is not counted, because any of its records may be the faulty one. "open 499:0" names its last record before the
-handler runs. The next member handles the records up to that one alone, and counts them. With `fast_recovery`, a backlog
-of single records is noted as running in the same way: see `fast_recovery.py`.
+The metadata of a commit begins with the counts of deliveries: see `deliveries.py`.
 
 If records are done behind one that waits or is slow, a note of them follows: see `done_notes.py`. The metadata
 ends with the events that the group has skipped, if there are any: see `skipped_events.py`.
@@ -29,15 +14,12 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.app.handlers.commit.deliveries import NO_DELIVERIES, Deliveries, StoredDeliveries, parse_metadata
 from redbroker.app.handlers.commit.done_notes import DELIVERY_CHARACTERS, METADATA_MAX, DoneNotes
-from redbroker.app.handlers.commit.fast_recovery import RunningRange
-from redbroker.app.handlers.order.backlog import NO_OFFSET
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.metadata.configs import METADATA_MIN
-from redbroker.engine.rules.done_records import PREFIX as DONE_PREFIX
-from redbroker.engine.rules.skipped_events import PREFIX
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.commit.skipped_events import SkippedEvents
@@ -47,48 +29,47 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-OPEN = "open"
-UNCERTAIN = (-1, "")
-"""Stands for the last commit if that has failed. It may be stored or not, so the next commit is never skipped."""
 COUNTED_OFFSETS = 1_000
 """Offsets after the committed one whose deliveries are counted after a member died."""
 COUNTED_BATCHES = 100
 """Batches whose deliveries are counted, if they have more offsets. Many can be done between two regular commits."""
-DELIVERIES_MAX = 250
-"""Deliveries in one commit: metadata may have 4,096 characters."""
 DELIVERY_COMMIT_MS = 5_000
 """Timeout of a commit that counts a delivery. If it fails, the delivery is not counted."""
 
 
 class OwnedPartition:
-    """What was committed for one partition since this member owns it."""
+    """What is to be committed for one partition, and what was, since this member owns it."""
 
-    def __init__(self, offset: int, deliveries: dict[int, int], count_below_offset: int) -> None:
-        """Begin with what the previous owner has committed.
-
-        offset              the offset to commit if no further record is done
-        deliveries          how often unfinished records were delivered, by offset. A count of 0 means instead:
-                            a handler had begun a batch that ends at this offset, and may have died of any record in it
-        count_below_offset  for records below this offset, each delivery is counted in a commit before the handler runs
-        """
+    def __init__(self, offset: int, deliveries: Deliveries) -> None:
         self.offset = offset
-        # How often each record that is not done was delivered, by offset.
-        self.deliveries = {record_offset: count for record_offset, count in deliveries.items() if count}
-        batch_ends = deliveries.keys() - self.deliveries.keys()
-        self.running_batch_end = max(batch_ends, default=NO_OFFSET)  # the last offset of an unfinished batch
-        self.count_below_offset = count_below_offset
-        self.committed: tuple[int, str] | None = None  # offset and metadata of this member's last commit
-        self.last_stored = UNCERTAIN  # the last one that has succeeded
-        self.uncounted_count = 0  # so many more deliveries are counted, however far they are behind a waiting record
-        self.is_closing = False  # whether this member is giving the partition up
-        self.running_range: RunningRange | None = None  # only if the previous member died, and with `fast_recovery`
+        """The offset to commit if no further record is done."""
+        self.deliveries = deliveries
+        self.is_closing = False
+        """Whether this member is giving the partition up."""
+        self.last_stored: OffsetAndMetadata | None = None
+        """This member's last commit that has succeeded, without its leader epoch."""
+        self._is_uncertain = False  # whether a later commit has failed or not ended, so that it may be stored or not
 
-    def format_metadata(self, *, closing: bool) -> str:
-        """Return the metadata of the next commit. If this member is `closing`, it has survived its running range."""
-        running_end = self.running_batch_end
-        if self.running_range is not None and not closing:
-            running_end = max(running_end, self.running_range.end)
-        return format_metadata(self.offset, self.deliveries, running_end, closing=closing)
+    def advance_to(self, offset: int) -> None:
+        """Set the offset of the next commit."""
+        self.offset = offset
+
+    def close(self) -> None:
+        """Note that this member is giving the partition up, also for a periodic commit that follows the last one."""
+        self.is_closing = True
+
+    def is_stored(self, commit: OffsetAndMetadata) -> bool:
+        """Return whether the group is sure to have this offset and metadata already."""
+        return not self._is_uncertain and commit == self.last_stored
+
+    def note_sending(self) -> None:
+        """Note that a commit begins. Unless `note_stored` follows, the next one is not skipped as unchanged."""
+        self._is_uncertain = True
+
+    def note_stored(self, commit: OffsetAndMetadata) -> None:
+        """Note that a commit has succeeded."""
+        self.last_stored = commit
+        self._is_uncertain = False
 
 
 class SubscriptionCommits:
@@ -96,14 +77,14 @@ class SubscriptionCommits:
 
     committable_offsets  returns the offset to commit per partition: every record below it is done
     redelivery_lock      held while a record is handled that was delivered before: one at a time in the process
+    skipped_events       supplies the end of the metadata
+    done_notes           supplies the part before that
     counts_deliveries    whether deliveries are counted; they are useless without a dead-letter topic
     fast_recovery        whether a backlog of single records shares one commit, instead of being counted in one each
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
     batch                the most records in one call of the handler
     ahead_records        how far handlers can be ahead of the committed offset without a note of done records
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
-    skipped_events       supplies the end of the metadata
-    done_notes           supplies the part before that
     """
 
     def __init__(
@@ -112,14 +93,14 @@ class SubscriptionCommits:
         committable_offsets: Callable[[], Mapping[TopicPartition, int]],
         redelivery_lock: asyncio.Lock,
         *,
+        skipped_events: SkippedEvents,
+        done_notes: DoneNotes,
         counts_deliveries: bool,
         fast_recovery: bool = False,
         buffer: ResultBuffer | None = None,
         batch: int = 1,
         ahead_records: int = 0,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
-        skipped_events: SkippedEvents | None = None,
-        done_notes: DoneNotes | None = None,
     ) -> None:
         self._consumer = consumer
         self.skipped_events = skipped_events
@@ -138,8 +119,14 @@ class SubscriptionCommits:
         self._commit_lock = asyncio.Lock()
         self.starting: TopicPartition | None = None
         """The partition whose first record waits for `start`."""
-        self.has_logged_recovery = False
-        """Whether the log says that a previous member died. Clear it when partitions are assigned."""
+        self._has_logged_recovery = False  # since partitions were last assigned
+
+    # --- getting and losing partitions ---------------------------------------------------------------------------
+
+    def note_assigned(self, partitions: Iterable[TopicPartition]) -> None:
+        """Drop any earlier state of partitions that are assigned. If their previous member died, one line says so."""
+        self.forget(partitions)
+        self._has_logged_recovery = False
 
     async def start(self, partition: TopicPartition, offset: int) -> None:
         """Read the deliveries that earlier members counted. Call it before the first record, at `offset`."""
@@ -155,44 +142,44 @@ class SubscriptionCommits:
         If deliveries are counted, also commit the metadata "open". A regular revocation removes it. So if the next
         member still finds it, that member knows that this one has died.
         """
-        previous_member_died = False
-        deliveries: dict[int, int] = {}
+        stored = NO_DELIVERIES
         if self._counts_deliveries:
             with contextlib.suppress(KafkaError):  # revoked, or Redis is unreachable: count nothing
-                previous_member_died, deliveries = await self._load_deliveries(partition)
-        ledger = await self.skipped_events.load_ledger(partition, offset) if self.skipped_events else None
+                stored = await self._load_deliveries(partition)
+        ledger = await self.skipped_events.load_ledger(partition, offset)
         if self.starting != partition:  # the partition was lost meanwhile, and may begin at another offset now
             return
-        if self.skipped_events and ledger:
-            self.skipped_events.begin(partition, ledger)
-        last_suspect_offset = max(deliveries, default=NO_OFFSET)
-        owned = OwnedPartition(offset, deliveries, count_below_offset=last_suspect_offset + 1)
-        if previous_member_died:
-            owned.count_below_offset = offset + self._counted_offsets
-            owned.uncounted_count = self._counted_offsets
-            if self._fast_recovery:
-                owned.running_range = RunningRange(last_suspect_offset, asyncio.get_running_loop().time)
-                # The previous member may have passed its last running range without another commit.
-                owned.count_below_offset = max(offset, last_suspect_offset) + self._counted_offsets
-            self._log_recovery()
-        self.partitions[partition] = owned
+        self.skipped_events.begin(partition, ledger)
+        deliveries = Deliveries(stored)
+        if stored.has_died:
+            self._recover(deliveries, offset)
+        self.partitions[partition] = OwnedPartition(offset, deliveries)
         # If this process died before a position from `latest` is stored, the next one would skip this record.
-        has_unstored_start = self._consumer.commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET
+        has_unstored_start = self.find_reset_position(partition) is not None
         could_skip = has_unstored_start and self._consumer.config.auto_offset_reset != "earliest"
         if self._counts_deliveries or could_skip:
             await self._commit_deliveries(partition)
 
+    def _recover(self, deliveries: Deliveries, first_offset: int) -> None:
+        """Count the next deliveries of a partition from `first_offset` on, because its previous member has died."""
+        if self._fast_recovery:
+            deliveries.use_running_ranges(asyncio.get_running_loop().time)
+            # The previous member may have passed its last running range without another commit.
+            first_offset = max(first_offset, deliveries.interrupted_end - 1)
+        deliveries.count_after_death(first_offset, self._counted_offsets)
+        self._log_recovery()
+
     def _log_recovery(self) -> None:
         """Log that the previous member died, in one line for all partitions that were assigned together."""
-        if self.has_logged_recovery:
+        if self._has_logged_recovery:
             return
-        self.has_logged_recovery = True
+        self._has_logged_recovery = True
         log.info(
             "Group %r continues after a process that ended or lost its connection. Some records may be handled again.",
             self._consumer.config.group_id,
         )
 
-    async def _load_deliveries(self, partition: TopicPartition) -> tuple[bool, dict[int, int]]:
+    async def _load_deliveries(self, partition: TopicPartition) -> StoredDeliveries:
         """Return whether the previous member died, and how often it delivered the records that are still in the log.
 
         The counts are by offset, and come from the metadata of the last commit. If a failover has truncated the log
@@ -200,13 +187,19 @@ class SubscriptionCommits:
         """
         committed = (await self._consumer.committed(partition))[partition]
         if committed is None:
-            return False, {}
-        died, deliveries = parse_metadata(committed)
-        if deliveries:
-            end_offset = await self._consumer.commits.find_truncation_offset(partition, committed.leader_epoch)
-            if end_offset is not None:
-                deliveries = {offset: times for offset, times in deliveries.items() if offset < end_offset}
-        return died, deliveries
+            return NO_DELIVERIES
+        stored = parse_metadata(committed)
+        if not stored.counts:
+            return stored
+        end_offset = await self._consumer.commits.find_truncation_offset(partition, committed.leader_epoch)
+        if end_offset is None:
+            return stored
+        return stored._replace(counts={offset: count for offset, count in stored.counts.items() if offset < end_offset})
+
+    def find_reset_position(self, partition: TopicPartition) -> int | None:
+        """Return where `auto_offset_reset` has put a partition before its first record, unless that is committed."""
+        position = self._consumer.commits.apply_resets(partition, done_offset=-1)  # there, -1 stands for none
+        return None if position < 0 else position
 
     def start_offsets(self, unread_offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Return the offset to commit for each partition if no further record is done.
@@ -216,45 +209,68 @@ class SubscriptionCommits:
         """
         for partition, offset in unread_offsets.items():
             if offset >= 0:
-                self.partitions.setdefault(partition, OwnedPartition(offset, deliveries={}, count_below_offset=0))
+                self.partitions.setdefault(partition, OwnedPartition(offset, Deliveries(NO_DELIVERIES)))
         return {partition: owned.offset for partition, owned in self.partitions.items()}
 
-    def last_unfinished_offset(self, partition: TopicPartition) -> int:
-        """Return the last offset that an earlier member has started and not finished; `NO_OFFSET` if there is none."""
+    async def report_lost_commits(self, leaving: Collection[TopicPartition]) -> None:
+        """Log it if the group has lost commits of these partitions, or of those that were given up earlier."""
+        await self._lost_commits.check_given_up(leaving)
+
+    def forget(self, partitions: Iterable[TopicPartition]) -> None:
+        """Drop all state of these partitions, also their buffered results, because their owner has changed."""
+        for partition in partitions:
+            self.partitions.pop(partition, None)
+            if self.starting == partition:
+                self.starting = None
+            self._consumer.commits.forget_resets(partition)
+            self.skipped_events.forget(partition)
+            self._done_notes.forget(partition)
+            if self._buffer is not None:
+                self._buffer.forget(partition)
+
+    # --- counting deliveries -------------------------------------------------------------------------------------
+
+    def find_interrupted_end(self, partition: TopicPartition) -> int:
+        """Return the offset before which all records lie that an earlier member has started and not finished."""
         owned = self.partitions.get(partition)
-        if owned is None:
-            return NO_OFFSET
-        return max([owned.running_batch_end, *owned.deliveries])
+        return 0 if owned is None else owned.deliveries.interrupted_end
 
     def counts_delivery(self, partition: TopicPartition, offset: int) -> bool:
-        """Return whether deliveries of this record are counted. If so, its handler must run within `count_delivery`."""
+        """Return whether deliveries of this record are counted. If so, its handler must run within `count_delivery`.
+
+        After a member's death, they are counted for some offsets after the commit. If records have run far ahead of
+        that, as many deliveries are counted wherever they are.
+        """
         owned = self.partitions.get(partition)
         if owned is None:
             return False
-        if owned.uncounted_count > 0 and self._done_notes is not None and self._done_notes.was_ahead(partition):
+        deliveries = owned.deliveries
+        if deliveries.counted_left > 0 and self._done_notes.was_ahead(partition):
             return True
-        return offset < owned.count_below_offset
+        return offset < deliveries.counted_end
 
     @contextlib.asynccontextmanager
     async def count_delivery(self, partition: TopicPartition, offset: int, limit: int) -> AsyncIterator[bool]:
         """Commit one more delivery of a record, or a running range that covers it, before the block handles the record.
 
         Yields whether the handler may run: False if the record was delivered `limit` times before and never finished.
+        Only `fast_recovery` has running ranges: one commit then says that many records may be running.
         """
-        self.partitions[partition].uncounted_count -= 1
-        running_range = self.partitions[partition].running_range
+        deliveries = self.partitions[partition].deliveries
+        deliveries.note_counted_call()
+        running_range = deliveries.running_range
         if running_range is None:
             async with self._count_alone(partition, offset, limit, is_suspect=False) as may_deliver:
                 yield may_deliver
         elif running_range.try_to_cover(offset, last_polled_offset=self._consumer.polled_to(partition) - 1):
-            if offset > running_range.committed_end:
+            if offset >= running_range.committed_end:
                 running_end = running_range.end  # another handler may extend the range during the commit
                 await self._commit_deliveries(partition)
-                running_range.committed_end = max(running_range.committed_end, running_end)
+                running_range.note_committed(running_end)
             with running_range.measure_handler():
                 yield True
         else:
-            is_suspect = offset <= running_range.last_suspect_offset
+            is_suspect = offset < running_range.interrupted_end
             async with self._count_alone(partition, offset, limit, is_suspect=is_suspect) as may_deliver:
                 with running_range.measure_handler():
                     yield may_deliver
@@ -267,24 +283,22 @@ class SubscriptionCommits:
 
         `is_suspect`: whether an earlier member may have died of the record, even if it has no count.
         """
-        owned = self.partitions[partition]
-        earlier_count = owned.deliveries.get(offset, 0)
+        deliveries = self.partitions[partition].deliveries
+        earlier_count = deliveries.counts.get(offset, 0)
         may_deliver = earlier_count < limit
         # A record that was delivered before may kill the process. Such records run one at a time, so that only the
         # faulty one reaches the limit.
         lock = self._redelivery_lock if earlier_count or is_suspect else contextlib.nullcontext()
         async with lock:
             if may_deliver:
-                owned.deliveries[offset] = earlier_count + 1
+                deliveries.set_count(offset, earlier_count + 1)
                 await self._commit_deliveries(partition)
             try:
                 yield may_deliver
             except BaseException:  # a regular revocation or stop, or `NotDone`: this delivery does not count
-                owned.deliveries[offset] = earlier_count
-                if not earlier_count:
-                    del owned.deliveries[offset]
+                deliveries.set_count(offset, earlier_count)
                 raise
-            del owned.deliveries[offset]
+            deliveries.set_count(offset, 0)
             # Commit at once that a redelivered record is done. If the next record killed this process before that,
             # this one would be blamed again.
             if earlier_count:
@@ -302,14 +316,24 @@ class SubscriptionCommits:
         if not self.counts_delivery(partition, first_offset):
             yield
             return
-        owned = self.partitions[partition]
-        owned.running_batch_end = last_offset
-        owned.uncounted_count -= last_offset - first_offset + 1
+        deliveries = self.partitions[partition].deliveries
+        deliveries.begin_batch(first_offset, last_offset)
         try:
             await self._commit_deliveries(partition)
             yield
         finally:  # the process has survived: the batch is done, or was cancelled by a revocation or stop
-            owned.running_batch_end = NO_OFFSET
+            deliveries.end_batch()
+
+    async def _commit_deliveries(self, partition: TopicPartition) -> None:
+        """Commit offsets and deliveries now, because the next handler may kill this process."""
+        offset = self.partitions[partition].offset
+        await asyncio.sleep(0)  # lets a record that has just finished count as done
+        try:
+            await self.commit({partition: offset, **self._committable_offsets()}, DELIVERY_COMMIT_MS)
+        except KafkaError as error:
+            log.debug("%s: a delivery is not counted: %s", partition, error)
+
+    # --- committing ----------------------------------------------------------------------------------------------
 
     async def commit(
         self,
@@ -343,15 +367,13 @@ class SubscriptionCommits:
                 if self.partitions.get(partition) is owned_before.get(partition)
             }
             for partition in self.partitions.keys() & closing:
-                self.partitions[partition].is_closing = True  # also for a periodic commit that follows
+                self.partitions[partition].close()
             changes = self._collect_changes(offsets, inherited)
             if changes:
                 await self._store(changes, timeout_ms)
 
     async def _renew_notes(self, closing: Collection[TopicPartition], timeout_ms: float) -> None:
         """Bring the notes of done records up to date, unless a transaction that has timed out still uses them."""
-        if self._done_notes is None:
-            return
         if self._buffer is None or await self._buffer.wait_for_earlier_commit(timeout_ms):
             await self._done_notes.renew(closing, timeout_ms / 1000)
 
@@ -359,8 +381,8 @@ class SubscriptionCommits:
         """Advance the owned partitions to `offsets`, and return whether `commit` would store anything."""
         return bool(self._collect_changes(offsets, inherited={}))
 
-    async def _load_inherited_deliveries(self, timeout_ms: float) -> dict[TopicPartition, tuple[bool, dict[int, int]]]:
-        """Return `_load_deliveries` of each partition whose commit a reset replaces before a record has arrived.
+    async def _load_inherited_deliveries(self, timeout_ms: float) -> dict[TopicPartition, StoredDeliveries]:
+        """Return the stored deliveries of each partition whose commit a reset replaces before a record has arrived.
 
         After an error or `timeout_ms`, the remaining partitions are left out: positions matter more than these counts.
         """
@@ -371,7 +393,7 @@ class SubscriptionCommits:
         reset_partitions = [
             partition
             for partition in self._consumer.assignment() - self.partitions.keys()
-            if commits.has_commit(partition) and commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET
+            if commits.has_commit(partition) and self.find_reset_position(partition) is not None
         ]
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -383,39 +405,39 @@ class SubscriptionCommits:
         return inherited
 
     def _collect_changes(
-        self,
-        offsets: Mapping[TopicPartition, int],
-        inherited: Mapping[TopicPartition, tuple[bool, dict[int, int]]],
-    ) -> dict[TopicPartition, tuple[int, str]]:
-        """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit."""
+        self, offsets: Mapping[TopicPartition, int], inherited: Mapping[TopicPartition, StoredDeliveries]
+    ) -> dict[TopicPartition, OffsetAndMetadata]:
+        """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit.
+
+        A partition without a record needs one if `auto_offset_reset` has moved it. It keeps its `inherited` deliveries.
+        """
         assigned = self._consumer.assignment()
-        apply_resets = self._consumer.commits.apply_resets
-        changes: dict[TopicPartition, tuple[int, str]] = {}
-        for partition in assigned - self.partitions.keys():  # no record has arrived, so the metadata stays as it is
-            position = apply_resets(partition, NO_OFFSET)
-            if position != NO_OFFSET:
-                has_died, deliveries = inherited.get(partition, (False, {}))
-                owned = OwnedPartition(position, deliveries, count_below_offset=0)
-                metadata = owned.format_metadata(closing=not has_died)
-                changes[partition] = position, self._add_notes(metadata, partition, position)
+        changes: dict[TopicPartition, OffsetAndMetadata] = {}
+        for partition in assigned - self.partitions.keys():
+            position = self.find_reset_position(partition)
+            if position is not None:
+                stored = inherited.get(partition, NO_DELIVERIES)
+                metadata = Deliveries(stored).format(position, closing=not stored.has_died)
+                changes[partition] = OffsetAndMetadata(position, self._add_notes(metadata, partition, position))
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
             done_offset = max(owned.offset, offsets.get(partition, 0))
-            owned.offset = apply_resets(partition, done_offset)
+            owned.advance_to(self._consumer.commits.apply_resets(partition, done_offset))
             metadata = ""
             if self._counts_deliveries:
-                metadata = owned.format_metadata(closing=owned.is_closing)
-            metadata = self._add_notes(metadata, partition, owned.offset)
-            if owned.committed != (owned.offset, metadata):
-                changes[partition] = owned.offset, metadata
+                metadata = owned.deliveries.format(owned.offset, closing=owned.is_closing)
+            commit = OffsetAndMetadata(owned.offset, self._add_notes(metadata, partition, owned.offset))
+            if not owned.is_stored(commit):
+                changes[partition] = commit
         return changes
 
     def _add_notes(self, metadata: str, partition: TopicPartition, offset: int) -> str:
-        """Return metadata with what is done after `offset`, and skipped before. The last deliveries make room."""
-        if self.skipped_events is None:
-            return metadata
+        """Return the metadata of deliveries, followed by the notes of what is done after `offset`, and skipped before.
+
+        If that would be too long, the last deliveries are left out. Short notes keep to what each cluster accepts.
+        """
         ledger = self.skipped_events.advance(partition, offset)
-        done = self._done_notes.format(partition, offset) if self._done_notes else ""
+        done = self._done_notes.advance(partition, offset)
         notes = f"{done} {ledger}".strip()
         if not notes:
             return metadata
@@ -427,26 +449,38 @@ class SubscriptionCommits:
 
     def _shrink_notes(self) -> None:
         """Keep to the least metadata that a cluster may allow, because this one has rejected a commit as too long."""
-        if self.skipped_events is not None and self._done_notes is not None:
-            self.skipped_events.shrink()
-            for partition, owned in self.partitions.items():
-                self._done_notes.go_back(partition, *owned.last_stored)
+        self.skipped_events.shrink()
+        for partition, owned in self.partitions.items():
+            self._done_notes.go_back(partition, owned.last_stored)
 
-    async def _store(self, changes: Mapping[TopicPartition, tuple[int, str]], timeout_ms: float | None) -> None:
+    async def _store(self, changes: Mapping[TopicPartition, OffsetAndMetadata], timeout_ms: float | None) -> None:
         """Commit an offset and its metadata for each partition, with the leader epoch of its position."""
         commits: dict[TopicPartition, OffsetAndMetadata] = {}
-        for partition, (offset, metadata) in changes.items():
+        for partition, change in changes.items():
             leader_epoch = self._consumer.commits.get_leader_epoch(partition)
-            commits[partition] = OffsetAndMetadata(offset, metadata, leader_epoch)
+            commits[partition] = OffsetAndMetadata(change.offset, change.metadata, leader_epoch)
         # A partition that is lost and assigned again during the commit has a new entry, which must stay as it is.
         owned_before = {partition: self.partitions[partition] for partition in changes.keys() & self.partitions.keys()}
         for owned in owned_before.values():
-            owned.committed = UNCERTAIN  # stays if the commit raises, so that the next one is not skipped as unchanged
+            owned.note_sending()
+        await self._send(commits, timeout_ms)
+        for partition, commit in commits.items():
+            self._restart_positions.setdefault(partition, commit)
+            self._consumer.commits.forget_committed_resets(partition, commit.offset)
+        for partition, owned in owned_before.items():
+            owned.note_stored(changes[partition])
+        still_owned = [key for key, owned in owned_before.items() if self.partitions.get(key) is owned]
+        self._done_notes.clean_up({partition: commits[partition].metadata for partition in still_owned})
+
+    async def _send(self, commits: Mapping[TopicPartition, OffsetAndMetadata], timeout_ms: float | None) -> None:
+        """Send commits, with `exactly_once` in one transaction with the results that they cover. Raises KafkaError.
+
+        Before that is raised, look for lost commits if the member is fenced, and shorten metadata that is too long.
+        """
         try:
             if self._buffer is None:
                 await self._consumer.commit(commits, timeout_ms=timeout_ms)
             else:
-                assert self._done_notes is not None
                 noted = {partition: self._done_notes.get_own_done(partition) for partition in commits}
                 await self._buffer.commit(commits, noted, timeout_ms)
         except KafkaError as error:
@@ -455,78 +489,3 @@ class SubscriptionCommits:
             if error.code is ErrorCode.OFFSET_METADATA_TOO_LARGE:
                 self._shrink_notes()
             raise
-        for partition, commit in commits.items():
-            self._restart_positions.setdefault(partition, commit)
-            self._consumer.commits.forget_committed_resets(partition, commit.offset)
-        for partition, owned in owned_before.items():
-            owned.committed = changes[partition]
-            owned.last_stored = changes[partition]
-        if self._done_notes is not None:
-            still_owned = [key for key, owned in owned_before.items() if self.partitions.get(key) is owned]
-            self._done_notes.clean_up({partition: commits[partition].metadata for partition in still_owned})
-
-    async def report_lost_commits(self, leaving: Collection[TopicPartition]) -> None:
-        """Log it if the group has lost commits of these partitions, or of those that were given up earlier."""
-        await self._lost_commits.check_given_up(leaving)
-
-    def forget(self, partitions: Iterable[TopicPartition]) -> None:
-        """Drop all state of these partitions, also their buffered results, because their owner has changed."""
-        for partition in partitions:
-            self.partitions.pop(partition, None)
-            if self.starting == partition:
-                self.starting = None
-            self._consumer.commits.forget_resets(partition)
-            if self.skipped_events:
-                self.skipped_events.forget(partition)
-            if self._done_notes:
-                self._done_notes.forget(partition)
-            if self._buffer is not None:
-                self._buffer.forget(partition)
-
-    async def _commit_deliveries(self, partition: TopicPartition) -> None:
-        """Commit offsets and deliveries now, because the next handler may kill this process."""
-        offset = self.partitions[partition].offset
-        await asyncio.sleep(0)  # lets a record that has just finished count as done
-        try:
-            await self.commit({partition: offset, **self._committable_offsets()}, DELIVERY_COMMIT_MS)
-        except KafkaError as error:
-            log.debug("%s: a delivery is not counted: %s", partition, error)
-
-
-def format_metadata(
-    offset: int, deliveries: Mapping[int, int], running_batch_end: int = NO_OFFSET, *, closing: bool = False
-) -> str:
-    """Return the metadata of a commit at `offset`, such as "open 3:1 7:2", with up to `DELIVERIES_MAX` deliveries.
-
-    "open" says that a member owns the partition, and is left out if it is `closing`. "3:1" says that the record at
-    `offset + 3` was delivered once. "499:0" says that a running batch ends at `offset + 499`: `running_batch_end`.
-    """
-    words = [] if closing else [OPEN]
-    delivery_words = [
-        f"{record_offset - offset}:{count}"
-        for record_offset, count in sorted(deliveries.items())
-        if record_offset >= offset and count
-    ]
-    words += delivery_words[:DELIVERIES_MAX]
-    if running_batch_end >= offset and not deliveries.get(running_batch_end):
-        words.append(f"{running_batch_end - offset}:0")
-    return " ".join(words)
-
-
-def parse_metadata(committed: OffsetAndMetadata) -> tuple[bool, dict[int, int]]:
-    """Return whether the previous member died, and the deliveries by offset. Ignores metadata of other clients.
-
-    The metadata looks like "open 3:1 7:2". A member removes "open" when it gives up the partition, so the word remains
-    only if it died. "3:1" says that the record 3 after the committed offset was delivered once.
-    """
-    without_ledger = committed.metadata.partition(" " + PREFIX)[0]
-    words = without_ledger.partition(" " + DONE_PREFIX)[0].split(" ")
-    died = words[0] == OPEN
-    deliveries: dict[int, int] = {}
-    delivery_words = words[1:] if died else words
-    for word in delivery_words:
-        distance, _, count = word.partition(":")
-        if not (distance.isascii() and distance.isdigit() and count.isascii() and count.isdigit()):
-            return False, {}
-        deliveries[committed.offset + int(distance)] = int(count)
-    return died, deliveries

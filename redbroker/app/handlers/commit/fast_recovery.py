@@ -14,8 +14,6 @@ If that death counted against all of them, a record could become a dead letter a
 import contextlib
 from collections.abc import Callable, Iterator
 
-from redbroker.app.handlers.order.backlog import NO_OFFSET
-
 FIRST_RECORDS = 8
 """Records that are counted before the first range. A faulty record is usually close to the last commit."""
 RANGE_OFFSETS_MIN = 8
@@ -26,24 +24,24 @@ RANGE_S = 1.0
 class RunningRange:
     """The records of one partition that a commit has noted as running, and how long its handlers take.
 
-    last_suspect_offset  the last offset that an earlier member may have died of. Records up to it are in no range
+    interrupted_end  an earlier member may have died of a record before this offset. Those are in no range
     """
 
-    def __init__(self, last_suspect_offset: int, now_s: Callable[[], float]) -> None:
-        self.last_suspect_offset = last_suspect_offset
-        self.end = NO_OFFSET
-        """The last offset of the range."""
-        self.committed_end = NO_OFFSET
-        """The last offset of the range whose commit has ended. Records up to it may run at once."""
+    def __init__(self, interrupted_end: int, now_s: Callable[[], float]) -> None:
+        self.interrupted_end = interrupted_end
+        self.end = 0
+        """The records of the range lie before this offset."""
+        self.committed_end = 0
+        """The same for the last commit of the range that has ended. Its records may run at once."""
         self._now_s = now_s
         self._handled_count = 0
         self._handlers_s = 0.0
 
     def try_to_cover(self, offset: int, last_polled_offset: int) -> bool:
         """Return whether the record at `offset` is in the range. Extend the range if that saves enough commits."""
-        if offset <= self.last_suspect_offset:
+        if offset < self.interrupted_end:
             return False
-        if offset <= self.end:
+        if offset < self.end:
             return True
         if self._handled_count < FIRST_RECORDS:
             return False
@@ -53,8 +51,12 @@ class RunningRange:
             covered_count = int(RANGE_S / mean_s)
         if covered_count < RANGE_OFFSETS_MIN:
             return False
-        self.end = offset + covered_count - 1
+        self.end = offset + covered_count
         return True
+
+    def note_committed(self, end: int) -> None:
+        """Note that a commit has ended which began when the range had this `end`."""
+        self.committed_end = max(self.committed_end, end)
 
     @contextlib.contextmanager
     def measure_handler(self) -> Iterator[None]:

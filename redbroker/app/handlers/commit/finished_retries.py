@@ -37,25 +37,21 @@ class FinishedRetries:
         self._consumer = consumer
         self._subscription = subscription
         self._deleted_before: dict[TopicPartition, int] = {}
+        self._previous_offsets: Mapping[TopicPartition, int] = {}  # before which all was finished one interval ago
 
     async def run(self) -> None:
-        """Delete finished retries every `PURGE_S`, until cancelled.
+        """Delete finished retries every `PURGE_S`, until cancelled."""
+        await repeat("The deletion of finished retries", self._delete_older, PURGE_S)
 
-        A failover can lose the newest commits. So only records that were finished one interval ago are deleted.
-        """
-        previous_offsets: Mapping[TopicPartition, int] = {}
-
-        async def purge() -> None:
-            nonlocal previous_offsets
-            offsets = await self._load_finished_offsets()
-            safe_offsets = {
-                partition: min(previous_offsets[partition], offsets[partition])
-                for partition in previous_offsets.keys() & offsets
-            }
-            await self._delete_before(safe_offsets)
-            previous_offsets = offsets
-
-        await repeat("The deletion of finished retries", purge, PURGE_S)
+    async def _delete_older(self) -> None:
+        """Delete the retries that were finished at the last call already: a failover can lose the newest commits."""
+        offsets = await self._load_finished_offsets()
+        safe_offsets = {
+            partition: min(self._previous_offsets[partition], offsets[partition])
+            for partition in self._previous_offsets.keys() & offsets
+        }
+        await self._delete_before(safe_offsets)
+        self._previous_offsets = offsets
 
     async def delete(self) -> None:
         """Delete all retries that are committed, also the newest ones. Repairs stay for their time."""

@@ -5,7 +5,7 @@ import logging
 import math
 from bisect import bisect_right
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
@@ -30,6 +30,21 @@ NOTHING_DONE = DoneRecords(end=0, leader_epoch=-1, open_ranges=(), open_names={}
 NOT_LOADED = "%s: group %r cannot load all that it has done after offset %d, so it may handle records again: %s"
 
 
+class _CountedNote(NamedTuple):
+    """A note, with an index that counts its unfinished records quickly."""
+
+    done: DoneRecords
+    counts_before: list[int]
+    """For each open range, the number of offsets in the earlier ones. Then the number in all."""
+
+    @classmethod
+    def build(cls, done: DoneRecords) -> _CountedNote:
+        """Return a note with its index, and without the open ranges after its end."""
+        open_ranges = clip_ranges(done.open_ranges, 0, done.end)
+        counts_before = [0, *itertools.accumulate(end - start for start, end in open_ranges)]
+        return cls(done._replace(open_ranges=open_ranges), counts_before)
+
+
 class InheritedNote:
     """The note of the `commit` at which this member began. `done` says nothing until `contains` has loaded it."""
 
@@ -45,49 +60,61 @@ class InheritedNote:
     ) -> None:
         self._group = group
         self._partition = partition
-        self._commit = commit
+        self.commit = commit
         self._commits = commits
         self._journals = journals
         self._skipped_events = skipped_events
-        self.done = NOTHING_DONE
-        self._is_loaded = False
-        self._checked_epoch = -1
-        self._counts_before = [0]  # for each open range, the number of offsets in the earlier ones
+        self._note = _CountedNote.build(NOTHING_DONE)
+        self._checked_epoch: int | None = None  # the leader epoch in which it is known to be true. None until loaded
+
+    @property
+    def done(self) -> DoneRecords:
+        """What the earlier owners have done."""
+        return self._note.done
 
     async def contains(self, record: ConsumerRecord) -> bool:
-        """Return whether an earlier owner has done a record. Waits while Redis is away."""
-        if not self._is_loaded:
-            self._replace(await self._load() or NOTHING_DONE)
+        """Return whether an earlier owner has done a record.
+
+        The first call loads the note, and a failover may shorten it. Both wait while Redis is away.
+        """
+        if self._checked_epoch is None:
+            self._note = _CountedNote.build(await self._load() or NOTHING_DONE)
             self._checked_epoch = self.done.leader_epoch
-            self._is_loaded = True
-        if self._commits.get_leader_epoch(self._partition) > self._checked_epoch:
+        while (epoch := self._commits.get_leader_epoch(self._partition)) > self._checked_epoch:
             await self._limit_to_truncation()
-        done = self.done
+            self._checked_epoch = epoch
+        done = self._note.done
         if not done.contains(record.offset, record.key):
             return False
         if not done.open_types:
             return True
+        # An event that was skipped for its type, from the noted offset on, must be skipped again: that counts it.
         type_name = await self._skipped_events.read_type_name(record)
         return type_name is not None and record.offset < done.open_types.get(name_type(type_name), done.end)
 
-    def measure_open(self, position: int) -> tuple[int, int]:
-        """Return the first offset from `position` on that is in an open range, or else the end, and their number."""
-        ranges = self.done.open_ranges
-        index = bisect_right(ranges, (position, math.inf))
-        later_count = self._counts_before[-1] - self._counts_before[index]
-        if index and position < ranges[index - 1][1]:
-            return position, ranges[index - 1][1] - position + later_count
-        return ranges[index][0] if later_count else self.done.end, later_count
+    def measure_open(self, start_offset: int) -> tuple[int, int]:
+        """Return the first offset from `start_offset` on that the note lists as unfinished, and the number of these.
 
-    def _replace(self, done: DoneRecords) -> None:
-        open_ranges = clip_ranges(done.open_ranges, 0, done.end)
-        self.done = done._replace(open_ranges=open_ranges)
-        self._counts_before = [0, *itertools.accumulate(end - start for start, end in open_ranges)]
+        If there is none, the offset is the end of the note.
+        """
+        done, counts_before = self._note
+        ranges = done.open_ranges
+        next_index = bisect_right(ranges, (start_offset, math.inf))  # of the first range that begins after it
+        later_count = counts_before[-1] - counts_before[next_index]
+        if next_index > 0:
+            _, previous_end = ranges[next_index - 1]
+            if start_offset < previous_end:  # it lies within that range
+                return start_offset, previous_end - start_offset + later_count
+        if not later_count:
+            return done.end, 0
+        next_start, _ = ranges[next_index]
+        return next_start, later_count
 
     async def _load(self) -> DoneRecords | None:
-        offset = self._commit.offset
+        """Return the note of the commit, from its metadata or its journal. Warn if a part of that cannot be read."""
+        offset = self.commit.offset
         entries: list[bytes] = []
-        if pointer := parse_pointer(offset, self._commit.metadata):
+        if pointer := parse_pointer(offset, self.commit.metadata):
             reason: object = "Redis has lost a part of it"
             try:
                 entries = await Backoff(RETRY_S).retry(
@@ -97,17 +124,15 @@ class InheritedNote:
                 reason = error
             if len(entries) < pointer.entry_count:
                 log.warning(NOT_LOADED, self._partition, self._group, offset, reason)
-        return GroupPosition.parse(offset, self._commit.metadata, entries).done
+        return GroupPosition.parse(offset, self.commit.metadata, entries).done
 
     async def _limit_to_truncation(self) -> None:
         """End the note where a failover has replaced its records by others."""
-        noted_epoch = self.done.leader_epoch
-        while (epoch := self._commits.get_leader_epoch(self._partition)) > self._checked_epoch:
-            end_offset = await Backoff(RETRY_S).retry(
-                partial(self._commits.find_truncation_offset, self._partition, noted_epoch)
-            )
-            if end_offset is None and noted_epoch >= 0:  # the log has nothing of that epoch
-                end_offset = 0
-            if end_offset is not None and end_offset < self.done.end:
-                self._replace(self.done._replace(end=end_offset))
-            self._checked_epoch = epoch
+        done = self.done
+        end_offset = await Backoff(RETRY_S).retry(
+            partial(self._commits.find_truncation_offset, self._partition, done.leader_epoch)
+        )
+        if end_offset is None and done.leader_epoch >= 0:  # the log has nothing of that epoch
+            end_offset = 0
+        if end_offset is not None and end_offset < done.end:
+            self._note = _CountedNote.build(done._replace(end=end_offset))

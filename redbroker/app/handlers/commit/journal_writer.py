@@ -1,12 +1,12 @@
 """Writes the journal of done records (`engine/rules/done_journal.py`) of one owned partition."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.rules.done_journal import ENTRIES_MAX, JournalEntry, JournalPointer, create_name
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.commit.own_note import OwnNote
-    from redbroker.app.handlers.order.backlog import Backlog
+    from redbroker.app.handlers.order.progress import Progress
     from redbroker.base.types import TopicPartition
     from redbroker.engine.interface import ClientDoneJournals
 
@@ -16,56 +16,79 @@ CHANGE_BYTES_MIN = 32_768
 """A new journal begins when the changes are larger than this, and than the first entry. So each pays a fixed share."""
 
 
+class _Journal(NamedTuple):
+    """A journal that ends as `pointer` says, and whose further entries may have `bytes_left`."""
+
+    pointer: JournalPointer
+    bytes_left: int
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another entry may follow. If not, a new journal is cheaper for its readers."""
+        return self.bytes_left >= 0 and self.pointer.entry_count < ENTRIES_MAX
+
+
 class JournalWriter:
     """Appends to a journal, and begins a new one when the changes have become large, or an append has failed."""
 
-    def __init__(self, journals: ClientDoneJournals, group: str, partition: TopicPartition, backlog: Backlog) -> None:
+    def __init__(self, journals: ClientDoneJournals, group: str, partition: TopicPartition, progress: Progress) -> None:
         self._journals = journals
         self._group = group
         self._partition = partition
-        self._backlog = backlog
-        self._last: JournalPointer | None = None  # if another entry can follow it
-        self._position = 0  # that of the last stored note
-        self._bytes_left = 0
-        self.names: set[str] = set()
-        """The journals that Redis may have: those that this member has begun or inherited."""
+        self._progress = progress
+        self._current: _Journal | None = None  # None if the next note must begin a new journal
+        self._stored_end = 0  # `OwnNote.own_end` of the last stored note
+        self._names: set[str] = set()  # of the journals that Redis may have: begun by this member, or inherited
+
+    def adopt(self, name: str) -> None:
+        """Take over the journal of an earlier owner, so that it is deleted once no commit needs it."""
+        self._names.add(name)
 
     async def write(self, note: OwnNote) -> JournalPointer | None:
         """Store a note, and return its pointer. None if Redis has lost earlier entries. Raises KafkaError."""
-        last = self._last
-        if last is None or self._bytes_left < 0 or last.entry_count == ENTRIES_MAX:
-            entry = JournalEntry.from_note(note.describe())
-            pointer = note.point_to(create_name(), 1, entry)
-            packed = entry.pack()
-            self._bytes_left = max(CHANGE_BYTES_MIN, len(packed))
-            self.names.add(pointer.name)
-        else:
-            entry = note.describe_change(self._position)
-            pointer = note.point_to(last.name, last.entry_count + 1, entry)
-            packed = entry.pack()
-            self._bytes_left -= len(packed) + ENTRY_BYTES
-        backlog = self._backlog
-        backlog.noted_end = note.position
-        noted_offsets = backlog.done_since_note.copy()
-        self._last = None  # after an error, it is unknown what the journal ends with
-        if not await self._journals.append(self._group, self._partition, pointer.name, pointer.entry_count - 1, packed):
+        journal, packed_entry = self._build_entry(note)
+        pointer = journal.pointer
+        self._names.add(pointer.name)
+        self._progress.collect_newly_done(note.own_end)
+        offsets_in_entry = self._progress.newly_done.copy()  # more records can be done during the request
+        self._current = None  # after an error, it is unknown what the journal ends with
+        index = pointer.entry_count - 1
+        if not await self._journals.append(self._group, self._partition, pointer.name, index, packed_entry):
             return None
-        backlog.done_since_note -= noted_offsets
-        self._last = pointer
-        self._position = note.position
+        self._progress.forget_newly_done(offsets_in_entry)
+        self._current = journal
+        self._stored_end = note.own_end
         return pointer
 
     def contains(self, offset: int, _key: bytes | None) -> bool:
         """Return whether the last stored note says that this member has done a record."""
-        backlog = self._backlog
-        return offset < self._position and backlog.is_done(offset) and offset not in backlog.done_since_note
+        progress = self._progress
+        return offset < self._stored_end and progress.is_done(offset) and offset not in progress.newly_done
 
     def give_up_unused(self, metadata: str) -> set[str]:
         """Forget the journals that a stored commit does not name. Return their names, so that they can be deleted."""
-        if self._last is not None and self._last.name not in metadata:
-            self._last = None
-        unused_names = {name for name in self.names if name not in metadata}
-        self.names -= unused_names
-        if not self.names:
-            self._backlog.stop_noting()
+        if self._current is not None and self._current.pointer.name not in metadata:
+            self._current = None
+        unused_names = {name for name in self._names if name not in metadata}
+        self._names -= unused_names
+        if not self._names:
+            self._progress.stop_collecting()
         return unused_names
+
+    def _build_entry(self, note: OwnNote) -> tuple[_Journal, bytes]:
+        """Return the journal as it will be with the entry for a note, and that entry.
+
+        The entry has the changes since the last one if the current journal has room, and else the whole note.
+        """
+        current = self._current
+        if current is not None and current.has_room:
+            entry = note.describe_change(self._stored_end)
+            packed_entry = entry.pack()
+            pointer = note.point_to(current.pointer.name, current.pointer.entry_count + 1, entry)
+            bytes_left = current.bytes_left - len(packed_entry) - ENTRY_BYTES
+        else:
+            entry = JournalEntry.from_note(note.describe())
+            packed_entry = entry.pack()
+            pointer = note.point_to(create_name(), 1, entry)
+            bytes_left = max(CHANGE_BYTES_MIN, len(packed_entry))
+        return _Journal(pointer, bytes_left), packed_entry

@@ -19,10 +19,10 @@ NAMED_RECORDS_MIN = 8
 class OwnNote:
     """What is done now. Use it before the backlog changes.
 
-    The backlog describes the records before `position`, and the inherited note the others.
+    The backlog describes the records before `own_end`, and the `inherited` note of the previous owner the others.
 
-    first_skips   the first offset of each type of skipped events that is not in the ledger
-    position_min  up to which the backlog has described the records before
+    first_skips  the first offset of each type of skipped events that no commit has counted yet
+    earlier_end  the `own_end` of the last note. It never goes back
     """
 
     def __init__(
@@ -32,39 +32,50 @@ class OwnNote:
         *,
         leader_epoch: int,
         first_skips: Mapping[str, int],
-        position_min: int,
+        earlier_end: int,
     ) -> None:
         self._backlog = backlog
         self._inherited = inherited
         self._leader_epoch = leader_epoch
         self._open_types = {name_type(type_name): offset for type_name, offset in first_skips.items()}
-        is_catching_up = inherited is not None and backlog.read_end < inherited.done.end
-        self._unread = inherited if is_catching_up else None  # the inherited note, while it describes unread records
-        self.position = max(position_min, backlog.read_end if self._unread else backlog.done_end)
-        self._read_open_count = bisect_left(backlog.unfinished, self.position)
-        self.open_count = self._read_open_count
-        self._first_open = self.position
-        if self._unread:
-            self._first_open, unread_open_count = self._unread.measure_open(self.position)
-            self.open_count += unread_open_count
-        if self._read_open_count:
-            self._first_open = backlog.unfinished[0]
+        self.done_count = backlog.done_count
+
+        self._unread: DoneRecords | None = None  # the inherited note, if it describes records that are not read yet
+        if inherited is not None and backlog.read_end < inherited.done.end:
+            self._unread = inherited.done
+            self.own_end = max(earlier_end, backlog.read_end)
+            first_later_open, later_open_count = inherited.measure_open(self.own_end)
+        else:
+            self.own_end = max(earlier_end, backlog.done_end)
+            first_later_open = self.own_end
+            later_open_count = 0
+        self._own_open_count = bisect_left(backlog.unfinished, self.own_end)  # unfinished records before `own_end`
+        self.open_count = self._own_open_count + later_open_count
+        """How many of the records that the whole note describes are not done."""
+        self._first_open = backlog.unfinished[0] if self._own_open_count else first_later_open
 
     def describe(self, *, names_keys: bool = False) -> DoneRecords:
         """Return the whole note. With `names_keys`, a key with many waiting records has a name in place of them."""
-        open_names, named_offsets = self._name_keys() if names_keys else ({}, set())
-        open_offsets = self._backlog.unfinished[: self._read_open_count]
-        note = self._build([offset for offset in open_offsets if offset not in named_offsets], open_names)
-        return note.continue_with(self._unread.done, self.position) if self._unread else note
+        open_offsets = self._backlog.unfinished[: self._own_open_count]
+        open_names: dict[bytes, int] = {}
+        if names_keys:
+            open_names, named_offsets = self._name_keys()
+            open_offsets = [offset for offset in open_offsets if offset not in named_offsets]
+        note = self._build(open_offsets, open_names)
+        return note if self._unread is None else note.continue_with(self._unread, self.own_end)
 
-    def describe_change(self, earlier_position: int) -> JournalEntry:
-        """Return what has changed since the note that had this `position`."""
-        unfinished = self._backlog.unfinished
-        note = self._build(unfinished[bisect_left(unfinished, earlier_position) : self._read_open_count], {})
-        if self._unread:
-            note = note.continue_with(self._unread.done._replace(open_ranges=()), self.position)
-        finished = collect_ranges(sorted(self._backlog.done_since_note))
-        return JournalEntry(note, (earlier_position, self.position), finished)
+    def describe_change(self, earlier_end: int) -> JournalEntry:
+        """Return the journal entry with what has changed since a stored note, whose `own_end` was `earlier_end`.
+
+        It has the unfinished records from that offset on, and the earlier records that are done since.
+        """
+        backlog = self._backlog
+        first_index = bisect_left(backlog.unfinished, earlier_end)
+        note = self._build(backlog.unfinished[first_index : self._own_open_count], open_names={})
+        if self._unread is not None:  # the first entry of the journal has its open ranges already
+            note = note.continue_with(self._unread._replace(open_ranges=()), self.own_end)
+        finished = collect_ranges(sorted(backlog.newly_done))
+        return JournalEntry(note, described=(earlier_end, self.own_end), finished=finished)
 
     def point_to(self, name: str, entry_count: int, last_entry: JournalEntry) -> JournalPointer:
         """Return the pointer to a journal that ends with this note."""
@@ -78,14 +89,18 @@ class OwnNote:
         )
 
     def _build(self, open_offsets: list[int], open_names: Mapping[bytes, int]) -> DoneRecords:
+        """Return a note that calls all records before `own_end` done, except `open_offsets` and those of `open_names`.
+
+        `open_names` has the first unfinished offset for the names of some keys. This adds each key whose later records
+        may have passed an unfinished one: if that runs again, so must they, or it would overwrite what they have done.
+        """
         names = dict(open_names)
-        # If such a record runs again, so must the later ones of its key, or it would overwrite what they have done.
         for offset, key in self._backlog.overtaken.items():
-            if offset < self.position and not isinstance(key, int):
+            if offset < self.own_end and not isinstance(key, int):  # an offset stands in for a missing key
                 name = name_key(key)
                 names[name] = min(offset, names.get(name, offset))
         return DoneRecords(
-            end=self.position,
+            end=self.own_end,
             leader_epoch=self._leader_epoch,
             open_ranges=collect_ranges(open_offsets),
             open_names=names,
@@ -93,17 +108,20 @@ class OwnNote:
         )
 
     def _name_keys(self) -> tuple[dict[bytes, int], set[int]]:
-        """Return `open_names` for the keys with many records, and the offsets that these stand for."""
+        """Return the first offset for the name of each key with many waiting records, and the offsets of all these.
+
+        In a note, such a name says that no record of the key is done from that offset on.
+        """
         earlier = None if self._inherited is None else self._inherited.done
         open_names = {}
         named_offsets: set[int] = set()
         for key, line in self._backlog.lines.items():
-            if len(line) < NAMED_RECORDS_MIN or isinstance(key, int):
+            if len(line) < NAMED_RECORDS_MIN or isinstance(key, int):  # an offset stands in for a missing key
                 continue
             name = name_key(key)
             # Before this offset, an earlier owner may have done records of the key.
             first_offset = 0 if earlier is None else earlier.open_names.get(name, earlier.end)
-            offsets = [item.offset for item in line if first_offset <= item.offset < self.position]
+            offsets = [item.offset for item in line if first_offset <= item.offset < self.own_end]
             if len(offsets) >= NAMED_RECORDS_MIN:
                 open_names[name] = offsets[0]
                 named_offsets.update(offsets)

@@ -1,132 +1,92 @@
-"""The records of one partition that are read and not done, and which of them the order of their keys lets start.
+"""The records of one partition that have not started, and which of them the order of their keys lets start.
 
-    lines   for each key, its records that have not started
-    ready   the first record of each line whose key neither runs nor is held, the oldest first
+A record is not ready while its key is
 
-A partition that makes one call at a time needs no lines until a key is held: all its records are in `ready`.
+    running   an earlier record of the key is in a call
+    held      the first record of the key has failed, and the later ones must not pass it
+
+A partition that makes one call at a time does not sort its records by key until one fails, which saves time.
 There is no clock and no I/O here.
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Sequence
-from dataclasses import dataclass
-from operator import attrgetter
 
-from redbroker.app.handlers.order.record_loader import leave_in_log
-from redbroker.client.types import ConsumerRecord
+from redbroker.app.handlers.order.item import Item, Key, by_offset
+from redbroker.app.handlers.order.progress import Progress
 
-NO_OFFSET = -1
-"""Is below every offset, so no record is at or before it."""
 HELD_BYTES_MAX = 8 * 1024 * 1024
 """So much of the records that must wait stays in memory. The others are read again when it is their turn."""
-OBJECTS_BYTES = 300
-"""The memory of a record besides its key, value and headers."""
-
-Key = bytes | int | None
-"""What orders a record: its key, or its offset if it has no order."""
-
-by_offset = attrgetter("offset")
 
 
-@dataclass(slots=True, eq=False)
-class Item:
-    """A record that is not done. `held_bytes` is what it counts for `HELD_BYTES_MAX`, once it has had to wait."""
+class Backlog(Progress):
+    """Keeps the records of a partition in the order of their keys. Its base class knows which offsets are done.
 
-    offset: int
-    key: Key
-    record: ConsumerRecord
-    arrived_s: float = 0.0
-    held_bytes: int | None = None
+    first_offset  that of the first record
+    is_parallel   whether several calls run at once, so that a key must be locked while its record runs
+    """
 
-
-class Backlog:
-    """`is_parallel` says whether several calls run at once, so that a key must be locked while its record runs."""
-
-    def __init__(self, *, is_parallel: bool) -> None:
+    def __init__(self, first_offset: int, *, is_parallel: bool) -> None:
+        super().__init__(first_offset)
         self.is_parallel = is_parallel
         self.lines: dict[Key, list[Item]] = {}
+        """For each key, its records that have not started, the oldest first.
+
+        It is empty while the records are not sorted by key. Then they are all in `ready`.
+        """
         self.ready: list[Item] = []
+        """The first record of each line whose key neither runs nor is held, the oldest first."""
         self.running_keys: set[Key] = set()
-        """Without `is_parallel`, it has only held keys."""
+        """The keys with a record in a call. Without `is_parallel`, only held keys are entered."""
         self.held_keys: set[Key] = set()
+        """The keys whose records are kept out of `ready`, because one of them has failed."""
         self.held_count = 0
         """The number of records in the lines of `held_keys`."""
         self.has_held = False
-        """Whether a record was put back or held since all records were last done."""
-        self.has_ever_held = False
-        self.unfinished: list[int] = []
-        """The offsets of all records that are not done, ascending."""
-        self.read_end = NO_OFFSET
-        self.done_end = NO_OFFSET
-        """The offset after the newest record that is done."""
-        self.done_count = 0
-        self.noted_end = NO_OFFSET
-        self.done_since_note: set[int] = set()
-        """The records before `noted_end` that are done, until a journal has them."""
+        """Whether a record was put back or a key was held, since all records were last done."""
+        self.has_ever_put_back = False
         self.overtaken: dict[int, Key] = {}
         """The keys of the records that are not done, although the next record of their key may be, by offset."""
-        self._first_offset = NO_OFFSET
-        self._held_bytes = 0
-
-    @property
-    def committable(self) -> int:
-        """The offset to commit: everything below it is done. `NO_OFFSET` until the first record is done."""
-        offset = self.first_unfinished
-        return NO_OFFSET if offset == self._first_offset else offset
-
-    @property
-    def first_unfinished(self) -> int:
-        """The offset of the oldest record that is not done, or else of the next one."""
-        return self.unfinished[0] if self.unfinished else self.read_end
-
-    def is_done(self, offset: int) -> bool:
-        """Return whether a record that was added is done."""
-        index = bisect_left(self.unfinished, offset)
-        return self.unfinished[index : index + 1] != [offset]
-
-    def stop_noting(self) -> None:
-        """Keep `done_since_note` empty from now on."""
-        self.noted_end = NO_OFFSET
-        self.done_since_note.clear()
+        self._held_bytes = 0  # the sum of `Item.counted_bytes`
 
     def count_records(self, key: Key) -> int:
         """Return how many records a key has whose first one has failed, including that one if it runs."""
-        return max(1, len(self.lines.get(key, ())) + int(key in self.running_keys))
+        count = len(self.lines.get(key, ()))
+        if key in self.running_keys:
+            count += 1
+        return max(1, count)
+
+    # --- the way of a record -------------------------------------------------------------------------------------
 
     def add(self, item: Item, end_offset: int) -> None:
-        """Add a record that ends before `end_offset`. Offsets must increase."""
-        if self.read_end == NO_OFFSET:
-            self._first_offset = item.offset
-        self.read_end = end_offset
+        """Add the next record that is read, which ends before `end_offset`: a broken batch has several offsets."""
         self.unfinished.append(item.offset)
+        self.read_end = end_offset
         if self.is_parallel or self.lines or self.held_keys:
             self._add_to_line(item)
-        else:
+        else:  # one call at a time keeps the order of all keys
             self.ready.append(item)
 
-    def pass_over(self, end_offset: int) -> None:
-        """Note that the next record, which ends before `end_offset`, was done by an earlier owner."""
-        self.read_end = end_offset
-        self.done_end = end_offset
-        self.done_count += 1
-
     def take(self, item: Item) -> None:
-        """Start a record of `ready`, or the first one of a held key. Call `unlock` when its call has ended."""
-        if not self.lines:
+        """Remove a record that starts: one of `ready`, or the first of a held key. Call `unlock` after its call."""
+        if not self.lines:  # the records are not sorted by key
             self.ready.remove(item)
             return
         key = item.key
-        self._withdraw(key)
+        self._unlist_line(key)
         if self.is_parallel or key in self.held_keys:
             self.running_keys.add(key)
         del self.lines[key][0]
         if not self.lines[key]:
             del self.lines[key]
-        self._offer(key)
+        self._list_line(key)
 
     def take_batch(self, size: int, *, has_gaps: bool) -> list[Item]:
-        """Start up to `size` of the oldest ready records. Only with `has_gaps` may others wait between them."""
-        if not self.lines:
+        """Remove and return up to `size` of the oldest ready records, which start together.
+
+        Without `has_gaps`, the batch ends before it would pass an unfinished record that is not ready.
+        """
+        if not self.lines:  # the records are not sorted by key
             batch = self.ready[:size]
             del self.ready[:size]
             return batch
@@ -141,82 +101,78 @@ class Backlog:
         return batch
 
     def unlock(self, key: Key) -> None:
-        """Note that no record of this key runs any more."""
+        """Note that no record of this key runs any more. Its next record becomes ready, unless the key is held."""
         if key in self.running_keys:
-            self._withdraw(key)
+            self._unlist_line(key)
             self.running_keys.remove(key)
-            self._offer(key)
+            self._list_line(key)
+
+    def note_overtaken(self, item: Item) -> None:
+        """Note that later records of its key may be done before this running record is."""
+        self.overtaken[item.offset] = item.key
 
     def finish(self, items: Sequence[Item]) -> None:
-        """Note that these records are done. They are in the order of their offsets."""
-        unfinished = self.unfinished
-        last_offset = items[-1].offset
-        if unfinished[len(items) - 1] == last_offset:
-            del unfinished[: len(items)]
-        else:
-            for item in items:
-                del unfinished[bisect_left(unfinished, item.offset)]
-        self.done_end = max(self.done_end, last_offset + 1)
-        self.done_count += len(items)
-        if items[0].offset < self.noted_end:
-            self.done_since_note.update(item.offset for item in items if item.offset < self.noted_end)
+        """Note that these records of one call are done. They must be in the order of their offsets."""
+        super().finish(items)
         if self.overtaken:
-            self.overtaken.pop(last_offset, None)
+            self.overtaken.pop(items[-1].offset, None)
         if self.has_held:
-            self._held_bytes -= sum(item.held_bytes or 0 for item in items)
-            self.has_held = bool(unfinished)
+            self._held_bytes -= sum(item.counted_bytes for item in items)
+            self.has_held = bool(self.unfinished)
+
+    # --- after a failure -----------------------------------------------------------------------------------------
 
     def put_back(self, item: Item) -> None:
-        """Return a record that was started, and is not done, to its place."""
+        """Return a record whose call has ended, and which is not done, to the line of its key."""
         self.has_held = True
-        self.has_ever_held = True
-        self._make_lines()
-        self._withdraw(item.key)
+        self.has_ever_put_back = True
+        if not self.lines:
+            self._sort_by_key()
+        self._unlist_line(item.key)
         insort(self.lines.setdefault(item.key, []), item, key=by_offset)
-        self._offer(item.key)
+        self._list_line(item.key)
 
     def hold(self, key: Key) -> None:
-        """Keep the records of a key, which has a line, out of `ready`, until `let_go`."""
-        self._withdraw(key)
+        """Keep the records of a key out of `ready` until `let_go`, and limit their memory. The key must have a line."""
+        self._unlist_line(key)
         self.held_keys.add(key)
-        self._offer(key)
+        self._list_line(key)
         self.has_held = True
         line = self.lines[key]
         self.limit_memory(line[0])
         for item in reversed(line):
-            if item.held_bytes is not None:  # it has waited before, and so have the earlier ones
+            if item.has_waited:  # and so have the earlier ones
                 break
             self.limit_memory(item)
 
     def let_go(self, key: Key) -> None:
-        """Let the records of a key start again, if it is held."""
+        """Let the records of a key become ready again, if it is held."""
         if key in self.held_keys:
-            self._withdraw(key)
+            self._unlist_line(key)
             self.held_keys.remove(key)
-            self._offer(key)
+            self._list_line(key)
 
     def limit_memory(self, item: Item) -> None:
-        """Count a record that must wait. If there is no room for it, keep only what is needed to read it again."""
-        if item.held_bytes:
+        """Count the memory of a record that must wait, once. Beyond `HELD_BYTES_MAX`, drop its value instead."""
+        if item.counted_bytes > 0:
             return
         if self._held_bytes < HELD_BYTES_MAX:
-            item.held_bytes = measure_record(item.record)
-            self._held_bytes += item.held_bytes
+            item.wait_in_memory()
+            self._held_bytes += item.counted_bytes
         else:
-            item.held_bytes = 0
-            item.record = leave_in_log(item.record)
+            item.wait_in_log()
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _make_lines(self) -> None:
-        """Sort the records by their keys, unless they are already."""
-        if not self.lines:
-            items = self.ready
-            self.ready = []
-            for item in items:
-                self._add_to_line(item)
+    def _sort_by_key(self) -> None:
+        """Put the records into `lines`, so that one key can wait alone. So far, they are all in `ready`."""
+        items = self.ready
+        self.ready = []
+        for item in items:
+            self._add_to_line(item)
 
     def _add_to_line(self, item: Item) -> None:
+        """Append a record to the line of its key. It is ready if nothing of that key is before it."""
         key = item.key
         line = self.lines.setdefault(key, [])
         line.append(item)
@@ -226,24 +182,24 @@ class Backlog:
         elif len(line) == 1 and key not in self.running_keys:
             self.ready.append(item)
 
-    def _withdraw(self, key: Key) -> None:
-        """Take a line out of `ready` and `held_count`, before it or the state of its key changes."""
+    def _unlist_line(self, key: Key) -> None:
+        """Take the line of a key out of `ready` or `held_count`, which are derived from the lines.
+
+        Call it before a change of that line, or of whether its key runs or is held. Call `_list_line` afterwards.
+        """
         line = self.lines.get(key, ())
         if key in self.held_keys:
             self.held_count -= len(line)
         elif line and key not in self.running_keys:
             del self.ready[bisect_left(self.ready, line[0].offset, key=by_offset)]
 
-    def _offer(self, key: Key) -> None:
-        """Undo `_withdraw`, after the change."""
+    def _list_line(self, key: Key) -> None:
+        """Add the line of a held key to `held_count`, or else its first record to `ready`, unless the key runs.
+
+        This ends a change of the line that has begun with `_unlist_line`.
+        """
         line = self.lines.get(key, ())
         if key in self.held_keys:
             self.held_count += len(line)
         elif line and key not in self.running_keys:
             insort(self.ready, line[0], key=by_offset)
-
-
-def measure_record(record: ConsumerRecord) -> int:
-    """Return about how much memory a record takes that is not decoded."""
-    parts = [record.key, record.value, *(value for _, value in record.headers)]
-    return OBJECTS_BYTES + sum(len(part) for part in parts if isinstance(part, bytes))

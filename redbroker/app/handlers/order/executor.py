@@ -16,15 +16,16 @@ import contextvars
 import heapq
 import itertools
 import time
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch
-from redbroker.app.handlers.order.backlog import NO_OFFSET, Backlog, Item, Key
+from redbroker.app.handlers.order.backlog import Backlog
+from redbroker.app.handlers.order.item import Item, Key
 from redbroker.app.handlers.order.partition_work import Limits, NotDone, PartitionWork
-from redbroker.app.handlers.order.waiting_keys import FindFunction, Streak, Wait
+from redbroker.app.handlers.order.waits import FindFunction, Streak, Wait
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
@@ -46,12 +47,24 @@ class WaitingKey(NamedTuple):
 
 
 @dataclass(slots=True)
-class Timer:
-    """Looks at a partition again at `due_ms`."""
+class _Call:
+    """A call that has not ended, with its partition and its records."""
+
+    work: PartitionWork
+    items: list[Item]
+    began_s: float
+    """When it began, on the app's clock, which a test can advance."""
+    timed_from_s: float
+    """Since when it counts for `Executor.oldest_s`, in real time."""
+
+
+@dataclass(slots=True)
+class _Timer:
+    """A task that looks at a partition again at `due_ms`."""
 
     due_ms: int
     task: asyncio.Task[None]
-    is_asleep: bool = False
+    has_started: bool = False
 
 
 class Executor:
@@ -59,12 +72,13 @@ class Executor:
 
     Another exception stops the executor: `submit` and `wait_for_failure` raise it, and its records are not done.
 
-    last_lone_offset  returns the offset up to which the records of a partition run alone
-    orders_all_keys   returns whether a record that waits holds up its whole partition
-    on_full_change    called with a partition that has entered or left `full_partitions`
-    on_wait           called when a key begins or ends to wait
-    on_last_call      called when a call has ended and no other one starts, while released ones still run
-    now_s             measures how long calls take, also if `clock` is that of a test
+    find_alone_end   returns the offset before which the records of a partition run alone
+    find_function    returns what stands for the function that handles a record
+    orders_all_keys  returns whether a record that waits holds up its whole partition
+    on_full_change   called with a partition that has entered or left `full_partitions`
+    on_wait          called when a key begins or ends to wait
+    on_last_call     called when a call has ended and no other one starts, while released ones still run
+    now_s            measures how long calls take, also if `clock` is that of a test
     """
 
     def __init__(
@@ -74,7 +88,7 @@ class Executor:
         *,
         watch: OutageWatch,
         clock: Clock,
-        last_lone_offset: Callable[[TopicPartition], int] = lambda _: NO_OFFSET,
+        find_alone_end: Callable[[TopicPartition], int] = lambda _: 0,
         find_function: FindFunction = lambda _: None,
         orders_all_keys: Callable[[TopicPartition], bool] = lambda _: False,
         on_full_change: Callable[[TopicPartition], None] = lambda _: None,
@@ -86,7 +100,7 @@ class Executor:
         self._limits = limits
         self._watch = watch
         self._clock = clock
-        self._last_lone_offset = last_lone_offset
+        self._find_alone_end = find_alone_end
         self._find_function = find_function
         self._orders_all_keys = orders_all_keys
         self._on_full_change = on_full_change
@@ -94,18 +108,24 @@ class Executor:
         self._on_last_call = on_last_call
         self._now_s = now_s
         self._streak = Streak()
+        self._context = contextvars.copy_context()  # of the task that submits. Calls get copies of it
+        self.failure: BaseException | None = None
+        """The exception that has stopped the executor."""
+
+        # The partitions.
         self._works: dict[TopicPartition, PartitionWork] = {}
-        self._scheduled: deque[PartitionWork] = deque()
-        self._timers: dict[PartitionWork, Timer] = {}
-        # The records and both start times of each call, the oldest first. Plain tuples: there is one per record.
-        self._running: dict[asyncio.Task[None], tuple[PartitionWork, list[Item], float, float]] = {}
-        self._released: set[asyncio.Task[None]] = set()
-        self._cancelled: set[asyncio.Task[None]] = set()
-        self._changed = asyncio.Event()
-        self._context: contextvars.Context | None = None  # of the task that submits
         self.partitions = self._works.keys()
         self.full_partitions: set[TopicPartition] = set()
-        self.failure: BaseException | None = None
+        """Those that must not be read now."""
+        self._limited_partitions: set[TopicPartition] = set()  # full whatever they contain
+        self._scheduled: OrderedDict[PartitionWork, None] = OrderedDict()  # waiting for their turn to start a call
+        self._timers: dict[PartitionWork, _Timer] = {}
+
+        # The calls.
+        self._running: dict[asyncio.Task[None], _Call] = {}  # the oldest first
+        self._released: set[asyncio.Task[None]] = set()  # they only store a result, and count for no limit
+        self._cancelled: set[asyncio.Task[None]] = set()  # by `remove`
+        self._call_ended = asyncio.Event()
 
     # --- state ---------------------------------------------------------------------------------------------------
 
@@ -113,19 +133,20 @@ class Executor:
     def in_flight(self) -> int:
         """The number of records that are submitted and not done. Of removed partitions, only the running ones."""
         count = sum(len(work.backlog.unfinished) for work in self._works.values() if not work.is_removed)
-        return count + sum(len(items) for work, items, _, _ in self._running.values() if work.is_removed)
+        return count + sum(len(call.items) for call in self._running.values() if call.work.is_removed)
 
     @property
     def oldest_s(self) -> float:
         """How long the longest-running call has been running, in seconds; 0 if none runs."""
         now_s = self._now_s()
-        return max((now_s - started_s for _, _, started_s, _ in self._running.values()), default=0.0)
+        return max((now_s - call.timed_from_s for call in self._running.values()), default=0.0)
 
     @property
     def is_idle(self) -> bool:
         """Whether no call runs or is due."""
-        timers = self._timers.items()
-        return not self._running and all(timer.is_asleep and timer.due_ms > work.now_ms() for work, timer in timers)
+        if self._running:
+            return False
+        return all(timer.has_started and timer.due_ms > work.now_ms() for work, timer in self._timers.items())
 
     @property
     def waiting_key_count(self) -> int:
@@ -178,14 +199,17 @@ class Executor:
 
     def list_running(self) -> list[tuple[asyncio.Task[None], list[ConsumerRecord]]]:
         """Return the task and the records of each call that has not ended, the oldest first."""
-        return [(task, [item.record for item in items]) for task, (_, items, _, _) in self._running.items()]
+        return [(task, [item.record for item in call.items]) for task, call in self._running.items()]
 
     def list_first_waiting(self) -> list[ConsumerRecord]:
         """Return the first record of each key, or of each partition, that waits for its call."""
         records = []
         for work in self._works.values():
-            lines = work.backlog.lines.values() or [work.backlog.ready]
-            records += [line[0].record for line in lines if line]
+            backlog = work.backlog
+            if backlog.lines:
+                records += [line[0].record for line in backlog.lines.values()]
+            elif backlog.ready:  # its records are not sorted by key
+                records.append(backlog.ready[0].record)
         return records
 
     def get_held_backlogs(self) -> dict[TopicPartition, Backlog]:
@@ -213,19 +237,22 @@ class Executor:
 
     # --- commands ------------------------------------------------------------------------------------------------
 
-    def add_partition(self, partition: TopicPartition) -> Backlog:
-        """Begin to handle a partition, and return its backlog. That outlasts `remove`, for the last commit."""
+    def add_partition(self, partition: TopicPartition, first_offset: int) -> Backlog:
+        """Begin to handle a partition at its first record, and return its backlog, which outlasts `remove`."""
         self._context = contextvars.copy_context()
-        work = self._works[partition] = PartitionWork(
+        work = PartitionWork(
             partition,
+            first_offset,
             self._limits,
             watch=self._watch,
             shared_streak=self._streak,
             clock=self._clock,
-            last_lone_offset=self._last_lone_offset(partition),
+            alone_end=self._find_alone_end(partition),
             find_function=self._find_function,
             orders_all_keys=self._orders_all_keys(partition),
+            on_wait=self._on_wait,
         )
+        self._works[partition] = work
         return work.backlog
 
     def submit(self, partition: TopicPartition, key: Key, record: ConsumerRecord, end_offset: int) -> None:
@@ -237,61 +264,60 @@ class Executor:
             raise self.failure
         work = self._works[partition]
         backlog = work.backlog
-        batch_size = self._limits.batch
-        item = Item(record.offset, key, record)
-        if self._limits.batch_wait_ms:
-            item.arrived_s = self._clock.now_s()
+        arrived_s = self._clock.now_s() if self._limits.batch_wait_ms else None
+        item = Item(record.offset, key, record, arrived_s)
         backlog.add(item, end_offset)
-        if backlog.has_held:
+        ready_count = len(backlog.ready)
+        if backlog.has_held:  # keys may wait after failures, and the record may change which one is next
             work.note_arrival(item)
             self._update(work)
-        elif len(backlog.ready) == batch_size:
+        elif ready_count == self._limits.batch:  # it completes a call. With more, the end of a call starts the next
             self._update(work)
-        elif len(backlog.ready) == 1:  # a timer even without a wait, so that the rest of this poll joins the batch
+        elif ready_count == 1:  # it begins a batch. Even without a wait, a timer lets the rest of this poll join it
             self._set_timer(work)
         if len(backlog.unfinished) >= self._limits.in_flight_max and partition not in self.full_partitions:
             self._update_full(work)
 
     def release(self) -> bool:
-        """Let the next call start while the caller's task still runs. Return whether one did.
+        """Let the next call start while the caller's task still stores its result. Return whether one did.
 
         From now on, that task does not count for the limits. With `keeps_order`, the records of its key still wait for
         it. Otherwise they start, too, and it must not raise `NotDone`.
         """
         task = asyncio.current_task()
         assert task is not None
-        work, items, _, began_s = self._running[task]
+        call = self._running[task]
+        work = call.work
         if not self._limits.keeps_order:
-            work.backlog.overtaken[items[0].offset] = items[0].key
-            self._end_call(work, items, began_s)
-        elif work.backlog.has_held:  # then the outcome of this call decides which record is next
+            work.backlog.note_overtaken(call.items[0])
+            work.end_call(call.items, call.began_s)  # but its record is done only when the task ends
+        elif work.backlog.has_held:  # keys wait after failures, so the outcome of this call decides what is next
             return False
         else:
-            work.free_slot_for_other_keys(items[0])
+            work.free_slot_for_other_keys(call.items[0])
         self._released.add(task)
         earlier_count = len(self._running)
-        assert self._context is not None
         self._context.copy().run(self._update, work)  # the next call must not inherit what this one has bound
         return len(self._running) > earlier_count
 
     def begin_again(self) -> None:
-        """Let the call of the current task count as one that has started now."""
+        """Let the call of the current task count as one that has started now: for `oldest_s` and `list_running`."""
         task = asyncio.current_task()
         assert task is not None
-        work, items, _, began_s = self._running.pop(task)
-        self._running[task] = work, items, self._now_s(), began_s
+        call = self._running.pop(task)
+        call.timed_from_s = self._now_s()
+        self._running[task] = call
 
     def restart_call_timer(self) -> None:
         """Let `oldest_s` count the current task from now on. It keeps its position in `list_running`."""
         task = asyncio.current_task()
         assert task is not None
-        work, items, _, began_s = self._running[task]
-        self._running[task] = work, items, self._now_s(), began_s
+        self._running[task].timed_from_s = self._now_s()
 
     def limit_reading(self, partitions: Collection[TopicPartition]) -> None:
         """Let exactly these partitions be full whatever they contain."""
-        for partition, work in self._works.items():
-            work.is_limited = partition in partitions
+        self._limited_partitions = self._works.keys() & partitions
+        for work in self._works.values():
             self._update_full(work)
 
     def run_soon(self, partition: TopicPartition, offset: int) -> bool:
@@ -314,10 +340,23 @@ class Executor:
         for work in works:
             self._update(work)
 
+    def wake_suspects(self, keys: list[Any]) -> None:
+        """Let keys run again that have failed with an error of `outage_on`, because other calls have succeeded.
+
+        Each of `keys` is a partition and a key. `OutageWatch` passes them to its `on_due`.
+        """
+        works = {}
+        for partition, key in keys:
+            work = self._works[partition]
+            work.waiting.wake(key, is_cleared=self._watch.is_cleared((partition, key)))
+            works[partition] = work
+        for work in works.values():  # not now: new tasks would inherit the context of the call that has succeeded
+            asyncio.get_running_loop().call_soon(self._update, work, context=self._context)
+
     async def wait_for_failure(self) -> None:
         """Wait until a call fails, and raise its exception."""
         while self.failure is None:
-            await self._wait_for_change()
+            await self._wait_for_end_of_call()
         raise self.failure
 
     async def remove(self, partitions: Collection[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
@@ -327,22 +366,26 @@ class Executor:
         """
         works = {self._works[partition] for partition in partitions if partition in self._works}
         for work in works:
-            work.stop(drains=drain_s > 0)
+            if drain_s > 0:
+                work.drain()
+            else:
+                work.stop()
         timers = [self._timers.pop(work).task for work in works & self._timers.keys()]
         for timer in timers:
             timer.cancel()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(drain_s):
-                while self._list_tasks(works) or (self.failure is None and any(work.choose() for work in works)):
-                    await self._wait_for_change()
+                while self._has_calls_left(works):
+                    await self._wait_for_end_of_call()
         for work in works:
-            work.stop(drains=False)
+            work.stop()
         late_tasks = self._list_tasks(works)
         self._cancelled.update(late_tasks)
         await cancel_and_wait(*late_tasks, *timers)
         for work in works:
             self._works.pop(work.partition, None)
             self.full_partitions.discard(work.partition)
+            self._limited_partitions.discard(work.partition)
         self._forget_failures(works)
         return _collect_committable(works)
 
@@ -354,33 +397,34 @@ class Executor:
 
     def _update(self, work: PartitionWork) -> None:
         """Act on a change of a partition: start calls, set its timer, and note whether it is full."""
-        self._schedule(work)
+        if work.may_start():
+            self._scheduled[work] = None
         self._start_calls()
-        if work.backlog.has_held or self._limits.batch > 1:
+        if work.backlog.has_held or self._limits.batch > 1:  # only failed records and batches wait for a time
             self._set_timer(work)
             self._update_full(work)
         elif work.partition in self.full_partitions:
             self._update_full(work)
 
     def _update_full(self, work: PartitionWork) -> None:
-        was_full = work.partition in self.full_partitions
-        if work.is_full(was_full=was_full) != was_full and not work.is_removed:
-            self.full_partitions ^= {work.partition}
-            self._on_full_change(work.partition)
-
-    def _schedule(self, work: PartitionWork) -> None:
-        """Let a partition wait for its turn, if it may be able to start a call."""
-        if not work.is_scheduled and work.may_start():
-            work.is_scheduled = True
-            self._scheduled.append(work)
+        """Add a partition to `full_partitions` or remove it, and report a change. A removed one stays as it is."""
+        partition = work.partition
+        was_full = partition in self.full_partitions
+        is_full = partition in self._limited_partitions or work.is_full(was_full=was_full)
+        if is_full == was_full or work.is_removed:
+            return
+        if is_full:
+            self.full_partitions.add(partition)
+        else:
+            self.full_partitions.remove(partition)
+        self._on_full_change(partition)
 
     def _start_calls(self) -> None:
         """Start one call for each scheduled partition in turn, until `concurrency` run or none is scheduled."""
         while self._scheduled and self.failure is None:
             if len(self._running) - len(self._released) >= self._limits.concurrency:
                 return
-            work = self._scheduled.popleft()
-            work.is_scheduled = False
+            work, _ = self._scheduled.popitem(last=False)
             first = work.choose()
             if first is None:
                 self._set_timer(work)
@@ -389,10 +433,10 @@ class Executor:
             loop = asyncio.get_running_loop()
             handle = self._handle if loop.get_task_factory() is None else self._handle_when_stored
             task = loop.create_task(handle([item.record for item in items]))
-            self._running[task] = work, items, self._now_s(), self._clock.now_s()
+            self._running[task] = _Call(work, items, self._clock.now_s(), self._now_s())
             task.add_done_callback(self._on_task_ended)
-            if self._limits.parallel > 1:
-                self._schedule(work)
+            if self._limits.parallel > 1 and work.may_start():  # it gets another turn, after the other partitions
+                self._scheduled[work] = None
 
     async def _handle_when_stored(self, records: list[ConsumerRecord]) -> None:
         """Call `handle` once the current task is in `_running`. An eager task factory runs it before that."""
@@ -401,73 +445,63 @@ class Executor:
         await self._handle(records)
 
     def _on_task_ended(self, task: asyncio.Task[None]) -> None:
-        """Note which records of a call are done, and start more."""
-        work, items, _, began_s = self._running.pop(task)
+        """Note which records of a call are done, and start more calls. An unexpected exception stops the executor."""
+        call = self._running.pop(task)
+        work = call.work
         was_released = task in self._released
-        has_ended_early = was_released and not self._limits.keeps_order
+        has_ended_in_release = was_released and not self._limits.keeps_order  # `release` has called `end_call`
         self._released.discard(task)
         self._cancelled.discard(task)
-        self._changed.set()
+        self._call_ended.set()
         if task.cancelled():  # the next owner of the partition handles its records again
-            if not has_ended_early:
-                work.free_slot(items)
+            if not has_ended_in_release:
+                work.free_slot(call.items)
         elif (error := task.exception()) is not None and not isinstance(error, NotDone):
             self.failure = self.failure or error
-        elif done_items := items if has_ended_early else self._end_call(work, items, began_s, error):
+        elif has_ended_in_release:
+            work.backlog.finish(call.items)
+        elif done_items := work.end_call(call.items, call.began_s, not_done=error):
             work.backlog.finish(done_items)
         earlier_count = len(self._running)
         self._update(work)
-        if self._released and not was_released and len(self._running) == earlier_count:
+        if self._released and not was_released and len(self._running) == earlier_count:  # no call has started
             self._on_last_call()
 
-    def _end_call(
-        self, work: PartitionWork, items: list[Item], began_s: float, not_done: NotDone | None = None
-    ) -> list[Item]:
-        wait_count = len(work.waiting.waits)
-        done_items = work.end_call(items, began_s, not_done)
-        if len(work.waiting.waits) != wait_count:
-            self._on_wait()
-        return done_items
-
-    def wake_suspects(self, keys: list[Any]) -> None:
-        """Let suspects run again. Call it with the keys that `OutageWatch` gives to its `on_due`."""
-        works = {}
-        for partition, key in keys:
-            work = works[partition] = self._works[partition]
-            work.waiting.wake(key, is_cleared=self._watch.is_cleared((partition, key)))
-        for work in works.values():  # not now: new tasks would inherit the context of the call that has succeeded
-            asyncio.get_running_loop().call_soon(self._update, work, context=self._context)
-
     def _set_timer(self, work: PartitionWork) -> None:
-        """Make sure that a partition is looked at again when something in it is due."""
+        """Make sure that a partition is looked at again when a batch, a backoff or a round of probes is due in it."""
         work.waiting.plan_round(work.now_ms())
-        due_ms = work.compute_due_ms()
+        due_ms = work.compute_due_ms(is_scheduled=work in self._scheduled)
         timer = self._timers.get(work)
         if timer is not None and timer.due_ms == due_ms:
             return
         if timer is not None:
             self._timers.pop(work).task.cancel()
         if due_ms is not None and self.failure is None:
-            self._timers[work] = Timer(due_ms, asyncio.create_task(self._update_when_due(work)))
+            self._timers[work] = _Timer(due_ms, asyncio.create_task(self._update_when_due(work)))
 
     async def _update_when_due(self, work: PartitionWork) -> None:
-        """Sleep until the timer of a partition is due, and act. This is `Timer.task`."""
+        """Sleep until the timer of a partition is due, then end the waits that are over, and start calls."""
         if work not in self._timers:  # an eager task factory runs this before the timer is stored
             await asyncio.sleep(0)
         timer = self._timers[work]
-        timer.is_asleep = True
+        timer.has_started = True
         while (left_ms := timer.due_ms - work.now_ms()) > 0:
             await self._clock.sleep(left_ms / 1000)
-        can_serve = bool(work.waiting.away_keys) and await self._watch.can_serve()
+        waits_for_server = bool(work.waiting.away_keys)
+        can_serve = waits_for_server and await self._watch.can_serve()
         del self._timers[work]
-        work.waiting.advance(work.now_ms(), self._list_accused(work.partition), can_serve=can_serve)
+        work.waiting.advance(work.now_ms(), self._iter_accused(work.partition), can_serve=can_serve)
         self._update(work)
 
-    def _list_accused(self, partition: TopicPartition) -> Iterator[Key]:
+    def _iter_accused(self, partition: TopicPartition) -> Iterator[Key]:
+        """Yield the keys of a partition whose next error of `outage_on` would use an attempt, as others succeed."""
         keys: list[Any] = self._watch.list_accused()
-        yield from (key for key_partition, key in keys if key_partition == partition)
+        for key_partition, key in keys:
+            if key_partition == partition:
+                yield key
 
     def _forget_failures(self, works: Collection[PartitionWork]) -> None:
+        """Let `OutageWatch` forget the failed keys of removed partitions, and report that these wait no more."""
         partitions = {work.partition for work in works}
         keys: list[Any] = list(self._watch.failed_keys)
         for partition, key in keys:
@@ -476,26 +510,36 @@ class Executor:
         if any(work.waiting.waits for work in works):
             self._on_wait()
 
-    def _list_tasks(self, works: Collection[PartitionWork]) -> list[asyncio.Task[None]]:
-        return [task for task, (work, _, _, _) in self._running.items() if work in works]
+    def _has_calls_left(self, works: Collection[PartitionWork]) -> bool:
+        """Return whether one of these partitions has a call that runs, or one that may still start."""
+        if self._list_tasks(works):
+            return True
+        return self.failure is None and any(work.choose() for work in works)
 
-    async def _wait_for_change(self) -> None:
-        """Wait until a call has ended."""
-        self._changed.clear()
-        await self._changed.wait()
+    def _list_tasks(self, works: Collection[PartitionWork]) -> list[asyncio.Task[None]]:
+        """Return the tasks of the running calls of these partitions."""
+        return [task for task, call in self._running.items() if call.work in works]
+
+    async def _wait_for_end_of_call(self) -> None:
+        """Wait until the next call has ended, in any partition."""
+        self._call_ended.clear()
+        await self._call_ended.wait()
 
 
 def _collect_committable(works: Collection[PartitionWork]) -> dict[TopicPartition, int]:
+    """Return the offset to commit for each of these partitions whose first record is done."""
     offsets = {work.partition: work.backlog.committable for work in works}
-    return {partition: offset for partition, offset in offsets.items() if offset != NO_OFFSET}
+    return {partition: offset for partition, offset in offsets.items() if offset is not None}
 
 
 def _describe_waits(work: PartitionWork) -> Iterator[WaitingKey]:
+    """Yield the keys of a partition whose first record has failed, the longest wait first."""
     for key, wait in work.waiting.waits.items():
         yield describe_wait(work, key, wait)
 
 
 def describe_wait(work: PartitionWork, key: Key, wait: Wait) -> WaitingKey:
+    """Return what reports show of a key whose first record has failed. An offset that stands in for a key is hidden."""
     return WaitingKey(
         partition=work.partition,
         offset=wait.offset,

@@ -1,13 +1,15 @@
 """What the executor knows of one partition: which call may start, and what the end of a call means for its records."""
 
 import math
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple
 
 from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch
-from redbroker.app.handlers.order.backlog import NO_OFFSET, Backlog, Item, Key
-from redbroker.app.handlers.order.waiting_keys import FindFunction, Streak, Wait, WaitingKeys
+from redbroker.app.handlers.order.backlog import Backlog
+from redbroker.app.handlers.order.item import Item, Key
+from redbroker.app.handlers.order.waiting_keys import WaitingKeys
 from redbroker.app.handlers.order.waiting_partition import WaitingPartition
+from redbroker.app.handlers.order.waits import FindFunction, Streak, Wait, find_cause
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
 from redbroker.client.types import ConsumerRecord
@@ -36,6 +38,7 @@ class NotDone(BaseException):
 
     @property
     def offsets(self) -> set[int]:
+        """The offsets of all records that are left to do."""
         return {failure.record.offset for failure in self.failures} | {record.offset for record in self.others}
 
 
@@ -60,50 +63,63 @@ class Limits(NamedTuple):
     keeps_order: bool = False
 
 
+Phase = Literal["running", "draining", "stopped"]
+"""Which calls a partition starts: all; only those before the last started one, so that a commit covers that; none."""
+
+
 class PartitionWork:
     """The backlog and the calls of one partition.
 
-    last_lone_offset  records up to it run alone, because an earlier member may have died of one of them
-    orders_all_keys   whether a record with a key that waits holds up the partition, and not only its key
+    first_offset     that of its first record
+    shared_streak    the failures in a row of all partitions of the subscription
+    alone_end        records before this offset run alone, because an earlier member may have died of one of them
+    orders_all_keys  whether a record with a key that waits holds up the partition, and not only its key
+    on_wait          called when a key begins or ends to wait
     """
 
     def __init__(
         self,
         partition: TopicPartition,
+        first_offset: int,
         limits: Limits,
         *,
         watch: OutageWatch,
         shared_streak: Streak,
         clock: Clock,
-        last_lone_offset: int,
+        alone_end: int,
         find_function: FindFunction,
         orders_all_keys: bool,
+        on_wait: Callable[[], object],
     ) -> None:
         self.partition = partition
-        self.backlog = Backlog(is_parallel=limits.parallel > 1)
-        self.waiting: WaitingKeys | WaitingPartition
-        self.waiting = WaitingKeys(self.backlog, shared_streak, limits.parallel, find_function)
-        self._find_function = find_function
-        self._orders_all_keys = orders_all_keys
         self._limits = limits
         self._watch = watch
         self._shared_streak = shared_streak
         self._clock = clock
-        self._last_lone_offset = last_lone_offset
-        self._batch_size = limits.batch
-        self._call_count = 0
+        self._alone_end = alone_end
+        self._find_function = find_function
+        self._orders_all_keys = orders_all_keys
+        self._on_wait = on_wait
+
+        self.backlog = Backlog(first_offset, is_parallel=limits.parallel > 1)
+        self.waiting: WaitingKeys | WaitingPartition
+        """Chooses the next record instead of the backlog, from a failure until all records are done."""
+        self.waiting = WaitingKeys(self.backlog, shared_streak, limits.parallel, find_function)
+        self._phase: Phase = "running"
+        self._batch_size = limits.batch  # it falls to 1 after a failure, and doubles with each call
+        self._slot_count = limits.parallel  # how many calls may run now: 1 while a record runs alone
+        self._used_slots = 0
         self._storing_keys: set[Key] = set()  # of the calls that have no slot any more, and only store their results
-        self._calls_max = limits.parallel
-        self._last_started_offset = NO_OFFSET
-        self._last_startable_offset = math.inf
-        self.is_scheduled = False
-        self.is_removed = False
-        self.is_limited = False
-        """Whether it must not be read, because too much depends on its waiting records."""
+        self._started_end = 0  # the first record of each call so far lies before this offset
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this member is giving the partition up, or has done so."""
+        return self._phase != "running"
 
     @property
     def free_count(self) -> int:
-        """The number of records that are not done, and not in the line of a held key."""
+        """The number of records that are not done, without those of keys that wait after a failure."""
         return len(self.backlog.unfinished) - self.backlog.held_count
 
     @property
@@ -117,43 +133,53 @@ class PartitionWork:
         return isinstance(self.waiting, WaitingPartition) and self.waiting.is_trial(offset)
 
     def is_full(self, *, was_full: bool) -> bool:
-        """Return whether the partition must not be read now. Single records wait until half of them are done."""
-        if self.is_limited:
-            return True
+        """Return whether the partition has enough records, so that it must not be read now.
+
+        Without batches, one that `was_full` stays so until half of them are done. That saves pauses of the consumer.
+        """
         if was_full and self._limits.batch == 1:
             has_enough = self.free_count > self._limits.in_flight_max // 2
         else:
             has_enough = self.free_count >= self._limits.in_flight_max
-        return has_enough and not self.waiting.is_throttled  # else only newer records may succeed
+        return has_enough and not self.waiting.is_throttled  # if those records fail, only newer ones may succeed
 
     def may_start(self) -> bool:
-        """Return False if `choose` is sure to return None. This is quicker."""
-        return self._call_count < self._calls_max and bool(self.backlog.ready or self.backlog.has_held)
+        """Return False if `choose` is sure to return None: no slot is free, or no record is there. This is quicker."""
+        return self._used_slots < self._slot_count and bool(self.backlog.ready or self.backlog.has_held)
 
     def choose(self) -> Item | None:
-        """Return the first record of the call that may start now, or None."""
+        """Return the first record of the call that may start now, or None. A batch may first wait for more records."""
         item = self._find_next()
         if item is not None and self._limits.batch_wait_ms and self._compute_batch_due_ms(item) > self.now_ms():
             return None
         return item
 
-    def compute_due_ms(self) -> int | None:
-        """Return when time alone can let another call start, on the clock of `now_ms`."""
-        if self.is_removed:
+    def compute_due_ms(self, *, is_scheduled: bool) -> int | None:
+        """Return when time alone can let another call start, on the clock of `now_ms`. None if it cannot.
+
+        is_scheduled  whether the partition waits for its turn to start a call. Then its next batch needs no timer
+        """
+        if self._phase != "running":
             return None
         due_ms = self.waiting.due_ms
-        if self._limits.batch > 1 and not self.is_scheduled and (item := self._find_next()):
+        if self._limits.batch > 1 and not is_scheduled and (item := self._find_next()):
             batch_due_ms = self._compute_batch_due_ms(item)
             return batch_due_ms if due_ms is None else min(due_ms, batch_due_ms)
         return due_ms
 
+    def now_ms(self) -> int:
+        """Return the time on the app's monotonic clock."""
+        return round(self._clock.now_s() * 1000)
+
+    # --- events --------------------------------------------------------------------------------------------------
+
     def note_arrival(self, item: Item) -> None:
-        """Note that a record was added to a backlog that `has_held`."""
+        """Note that a record was added to the backlog while others may wait after a failure."""
         self.waiting.note_arrival(item)
         self._watch.note_busy((self.partition, item.key))
 
     def begin_call(self, first: Item) -> list[Item]:
-        """Take the records of the call that begins with the result of `choose`."""
+        """Take a slot for the call that begins with the result of `choose`, and return its records."""
         if self._batch_size == 1 or self._is_unbatched(first):
             self.backlog.take(first)
             items = [first]
@@ -162,82 +188,93 @@ class PartitionWork:
         if self.backlog.has_held:
             for item in items:
                 self.waiting.note_start(item)
-        self._call_count += 1
-        self._calls_max = 1 if first.offset <= self._last_lone_offset else self._limits.parallel
-        self._last_started_offset = max(self._last_started_offset, first.offset)
+        self._used_slots += 1
+        self._slot_count = 1 if first.offset < self._alone_end else self._limits.parallel
+        self._started_end = max(self._started_end, first.offset + 1)
         return items
 
     def end_call(self, items: list[Item], began_s: float, not_done: NotDone | None = None) -> list[Item]:
-        """Let further calls start, and return those of a call's records that need no other one."""
+        """Free the slot of a call, put back its records that are `not_done`, and return the others.
+
+        The caller finishes those in the backlog. `began_s` is the start of the call, on the app's monotonic clock.
+        """
         self.free_slot(items)
         if self._batch_size < self._limits.batch:
             self._batch_size = min(2 * self._batch_size, self._limits.batch)
-        if not_done is None and not (self._watch.failed_keys or self.backlog.has_held):
-            self._shared_streak.count = 0
+        if not_done is None and not (self._watch.failed_keys or self.backlog.has_held):  # nothing waits
+            if self._shared_streak.count:
+                self._shared_streak.end()
             return items
+        earlier_wait_count = len(self.waiting.waits)
         duration_ms = math.ceil((self._clock.now_s() - began_s) * 1000)
-        done_items = self._sort_out(items, not_done or NotDone(()), duration_ms)
-        if self._has_failed(items[0]):
+        done_items = self._update_waits(items, not_done or NotDone(()), duration_ms)
+        if items[0].key in self.backlog.held_keys:  # the healthy keys now get as much time as this failed one has had
             self.waiting.yield_until(self.now_ms() + duration_ms)
         for item in done_items:
-            if not self._has_failed(item):
+            if item.key not in self.backlog.held_keys:
                 self._watch.forget((self.partition, item.key))
+        if len(self.waiting.waits) != earlier_wait_count:
+            self._on_wait()
         return done_items
 
     def free_slot(self, items: list[Item]) -> None:
-        """Let further calls start, whatever has become of the records of this one."""
+        """Let further calls start, also with the key of this one, whatever has become of its records."""
         key = items[0].key
-        if key in self._storing_keys:
+        if key in self._storing_keys:  # its slot is free already
             self._storing_keys.remove(key)
         else:
-            self._call_count -= 1
-        self.backlog.unlock(key)
+            self._used_slots -= 1
+        if self.backlog.running_keys:  # the check saves a call for most records
+            self.backlog.unlock(key)
 
     def free_slot_for_other_keys(self, item: Item) -> None:
         """Let calls with other keys start, while that of this record stores its result. Call `end_call` later."""
-        self._call_count -= 1
+        self._used_slots -= 1
         self._storing_keys.add(item.key)
 
-    def stop(self, *, drains: bool) -> None:
-        """Start no more calls. If it `drains`, records before the last started one still run, for the commit."""
-        self.is_removed = True
-        self._last_startable_offset = self._last_started_offset if drains else NO_OFFSET
+    def drain(self) -> None:
+        """Start only the records before the last started one, so that the last commit can cover that."""
+        self._phase = "draining"
 
-    def now_ms(self) -> int:
-        return round(self._clock.now_s() * 1000)
+    def stop(self) -> None:
+        """Start no more calls."""
+        self._phase = "stopped"
 
     # --- inside --------------------------------------------------------------------------------------------------
 
     def _find_next(self) -> Item | None:
-        if self._call_count >= self._calls_max:
+        """Return the record that may start now if it need not wait for a fuller batch, or None."""
+        if self._used_slots >= self._slot_count:
             return None
         backlog = self.backlog
         if not backlog.has_held:
             item = backlog.ready[0] if backlog.ready else None
-        elif self.is_removed:  # the commit notes what is done
-            return None
-        else:
+        elif self._phase == "running":
             item = self.waiting.choose(self.now_ms())
-        if item is None or item.offset > self._last_startable_offset or item.key in self._storing_keys:
+        else:  # nothing drains behind a failed record: the last commit notes what is done there
             return None
-        return None if self._call_count and item.offset <= self._last_lone_offset else item
+        if item is None or item.key in self._storing_keys:
+            return None
+        if self._phase != "running" and (self._phase == "stopped" or item.offset >= self._started_end):
+            return None
+        if self._used_slots and item.offset < self._alone_end:  # it must run alone
+            return None
+        return item
 
     def _is_unbatched(self, item: Item) -> bool:
+        """Return whether a record gets a call of its own: after a member's death, out of its order, or in an outage."""
         is_in_turn = self.backlog.ready[:1] == [item]
-        return item.offset <= self._last_lone_offset or not is_in_turn or self.waiting.is_throttled
+        return item.offset < self._alone_end or not is_in_turn or self.waiting.is_throttled
 
     def _compute_batch_due_ms(self, item: Item) -> int:
-        """Return when the batch that begins with this record has waited long enough for more."""
-        was_started = item.offset <= self._last_started_offset
-        if self.free_count >= self._batch_size or was_started or self._is_unbatched(item):
+        """Return when the batch that begins with this record has waited long enough for more; 0 if it need not wait."""
+        was_started = item.offset < self._started_end
+        if item.arrived_s is None or self.free_count >= self._batch_size or was_started or self._is_unbatched(item):
             return 0
         return round(item.arrived_s * 1000) + self._limits.batch_wait_ms
 
-    def _has_failed(self, item: Item) -> bool:
-        return item.key in self.backlog.held_keys
-
-    def _sort_out(self, items: list[Item], not_done: NotDone, duration_ms: int) -> list[Item]:
-        """Put back the records that are not done, let the keys of failed ones wait, and return the other records."""
+    def _update_waits(self, items: list[Item], not_done: NotDone, duration_ms: int) -> list[Item]:
+        """Put back the records of a call that are not done, let the keys of failed ones wait, and return the others."""
         failures = {failure.record.offset: failure for failure in not_done.failures}
         left_offsets = not_done.offsets
         done_items = [item for item in items if item.offset not in left_offsets]
@@ -251,10 +288,7 @@ class PartitionWork:
             self.waiting.note_done(item, is_at_fault=self._watch.is_at_fault((self.partition, item.key)))
         for item in left_items:
             if failure := failures.get(item.offset):
-                item.record = failure.record
-                self.waiting.note_failure(item, self._build_wait(failure), duration_ms)
-                if failure.outcome is FailureOutcome.SUSPECT:
-                    self._note_suspect(item)
+                self._begin_wait(item, failure, duration_ms)
         self.waiting.note_end(items)
         return done_items
 
@@ -270,19 +304,30 @@ class PartitionWork:
             return WaitingPartition(self.backlog, self._find_function)
         return WaitingKeys(self.backlog, self._shared_streak, self._limits.parallel, self._find_function)
 
-    def _note_suspect(self, item: Item) -> None:
-        if self.backlog.count_records(item.key) > 1:
-            self._watch.note_busy((self.partition, item.key))
-        # `Executor.wake_suspects` may have come between the judging of the record and the end of its call.
-        if self._watch.is_answered((self.partition, item.key)):
-            self.waiting.wake(item.key, is_cleared=False)
-
-    def _build_wait(self, failure: Failure) -> Wait:
-        return Wait(
+    def _begin_wait(self, item: Item, failure: Failure, duration_ms: int) -> None:
+        """Let a failed record, which is back in the backlog, wait in front of its key. Its call took `duration_ms`."""
+        item.replace_record(failure.record)
+        earlier_wait = self.waiting.waits.get(item.key)
+        wait = Wait(
             offset=failure.record.offset,
             outcome=failure.outcome,
             reason=failure.reason,
+            cause=find_cause(failure.reason),
             attempts=failure.attempts,
-            since_ms=self._clock.now_ms(),
+            since_ms=self._clock.now_ms() if earlier_wait is None else earlier_wait.since_ms,
             due_ms=self.now_ms() + round(failure.delay_s * 1000),
         )
+        self.waiting.note_failure(item, wait, duration_ms)
+        if failure.outcome is FailureOutcome.SUSPECT:
+            self._sync_with_watch(item.key)
+
+    def _sync_with_watch(self, key: Key) -> None:
+        """Bring a key that has just failed with an error of `outage_on` up to date with `OutageWatch`.
+
+        The watch must know whether more records wait behind it. And it may have asked for the key's next call before
+        this one had ended, when `Executor.wake_suspects` could not start it.
+        """
+        if self.backlog.count_records(key) > 1:
+            self._watch.note_busy((self.partition, key))
+        if self._watch.is_answered((self.partition, key)):
+            self.waiting.wake(key, is_cleared=False)

@@ -5,11 +5,10 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.app.handlers.order.item import LEFT_IN_LOG
 from redbroker.base.troubles import SKIPPED_S, Line, Owner, TroubleKey
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.consumer import Consumer
-from redbroker.client.errors import BrokenBatchError
-from redbroker.client.failure_headers import HEADER_PREFIX
 from redbroker.client.types import ConsumerRecord
 
 if TYPE_CHECKING:
@@ -17,8 +16,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LEFT_IN_LOG = object()
-"""Takes the place of the value."""
 CHUNK_BYTES = 256 * 1024
 CHUNKS_MAX = 8
 """So many are kept for each partition, because its keys continue at different offsets."""
@@ -32,16 +29,8 @@ class Chunk(NamedTuple):
     records: dict[int, ConsumerRecord]
 
 
-def leave_in_log(record: ConsumerRecord) -> ConsumerRecord:
-    """Return a record without what can be read again. The headers of a failure stay: this process may have set them."""
-    if isinstance(record.value, BrokenBatchError):
-        return record
-    has_failed = any(name == HEADER_PREFIX + "group" for name, _ in record.headers)
-    return record._replace(value=LEFT_IN_LOG, headers=record.headers if has_failed else ())
-
-
 class RecordLoader:
-    """Undoes `leave_in_log` for the records of one subscription."""
+    """Reads the records of one subscription again whose values `Item.wait_in_log` has dropped."""
 
     def __init__(self, connection: Connection, owner: Owner) -> None:
         self._connection = connection
@@ -66,6 +55,7 @@ class RecordLoader:
             del self._chunks[partition]
 
     async def _find(self, record: ConsumerRecord) -> ConsumerRecord | None:
+        """Return the stored copy of a record, from a chunk that was read earlier or a new one. None if it is gone."""
         partition = TopicPartition(record.topic, record.partition)
         chunks = self._chunks.setdefault(partition, deque(maxlen=CHUNKS_MAX))
         chunk = next((chunk for chunk in chunks if record.offset in chunk.offsets), None)

@@ -8,60 +8,161 @@ that function run as *trials*, in their order, until one fails. A trial that fai
 a record that it has passed. Records of other functions never pass.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Hashable, Iterable
+from collections.abc import Iterable
 
-from redbroker.app.calls.outage_watch import FailureOutcome, compute_delay_s
-from redbroker.app.handlers.order.backlog import NO_OFFSET, Backlog, Item, Key, by_offset
-from redbroker.app.handlers.order.waiting_keys import ROUNDS_IN_ORDER, SEARCHED_MAX, FindFunction, Wait
+from redbroker.app.calls.outage_watch import FailureOutcome
+from redbroker.app.handlers.order.backlog import Backlog
+from redbroker.app.handlers.order.item import Item, Key, by_offset
+from redbroker.app.handlers.order.waits import ROUNDS_IN_ORDER, SEARCHED_MAX, FindFunction, Rounds, Wait
+
+
+class Trials:
+    """Chooses later records of the function of a `failed` one, which pass it to show whether that function works."""
+
+    def __init__(self, failed: Item, backlog: Backlog, find_function: FindFunction) -> None:
+        self._backlog = backlog
+        self._find_function = find_function
+        self._function = find_function(failed.record)
+        self.next: Item | None = None
+        """The trial that is chosen and has not started."""
+        self._are_allowed = False  # for the rest of this round of probes
+        self.has_success = False
+        """Whether a trial has succeeded in this round."""
+        self._searched_end = 0  # the search for records of the function continues at this offset
+        self.has_searched_all = False
+        """Whether the backlog has no record of the function that was never tried."""
+        self._undecided: deque[Item] = deque()  # put off, or failed in a round in which none had succeeded
+        self._failed_alone: deque[Item] = deque()  # failed after another trial had succeeded
+
+    def begin_round(self, *, are_allowed: bool) -> None:
+        """Note that a round of probes begins, and whether trials may run in it."""
+        self._are_allowed = are_allowed
+        self.has_success = False
+
+    def stop_for_this_round(self) -> None:
+        """Start no more trials in this round. One that is chosen already comes first in a later round."""
+        self._are_allowed = False
+        if self.next is not None:
+            self._undecided.appendleft(self.next)
+            self.next = None
+
+    def choose_next(self) -> None:
+        """Set `next`, if trials may run: to a record that was never tried, or else to the one tried longest ago."""
+        if not self._are_allowed or self.next is not None:
+            return
+        if self.has_success and self._undecided:  # these may only have met an outage that has ended
+            self.next = self._undecided.popleft()
+        elif untried := self._search_untried():
+            self.next = untried
+        elif self._undecided:
+            self.next = self._undecided.popleft()
+        elif self._failed_alone:
+            self.next = self._failed_alone.popleft()
+
+    def note_arrival(self, item: Item) -> None:
+        """If the search has reached the end of the backlog, continue it with a new record."""
+        if not self.has_searched_all:
+            return
+        is_ready = self._backlog.ready[-1:] == [item]
+        if is_ready and self._find_function(item.record) == self._function:
+            self.has_searched_all = False
+        else:  # it is no trial, and so it has to wait
+            self._searched_end = item.offset + 1
+            self._backlog.limit_memory(item)
+
+    def note_start(self) -> None:
+        """Note that the chosen trial has started."""
+        self.next = None
+
+    def note_success(self) -> None:
+        """Note that a trial has succeeded."""
+        self.has_success = True
+
+    def note_failure(self, item: Item) -> None:
+        """Keep a failed trial for a later round, and choose no further one in this round."""
+        if self.has_success:
+            self._failed_alone.append(item)
+        else:
+            self._undecided.append(item)
+        self._are_allowed = False
+
+    def _search_untried(self) -> Item | None:
+        """Continue the search for a ready record of the function, by up to `SEARCHED_MAX` records. Return the find."""
+        ready = self._backlog.ready
+        start = bisect_left(ready, self._searched_end, key=by_offset)
+        for item in ready[start : start + SEARCHED_MAX]:
+            self._searched_end = item.offset + 1
+            if self._find_function(item.record) == self._function:
+                return item
+        self.has_searched_all = start + SEARCHED_MAX >= len(ready)
+        return None
 
 
 class Blocker:
-    """The record that holds up the partition, and how far the search for its cause has come."""
+    """The failed record that holds up its partition, and the later records that may pass it as `trials`."""
 
-    def __init__(self, item: Item, function: Hashable) -> None:
+    def __init__(self, item: Item, trials: Trials) -> None:
         self.item = item
-        self.function = function
-        self.round_count = 0
-        self.is_due = False
-        self.may_try = False  # whether trials may run in this round
-        self.has_good_trial = False  # in this round
-        self.trial: Item | None = None  # the next one
-        self.searched_offset = NO_OFFSET
-        self.has_searched_all = False
-        self.open_trials: deque[Item] = deque()  # put off, or failed in a round in which none had succeeded
-        self.bad_trials: deque[Item] = deque()  # failed after another had succeeded
+        self.trials = trials
+        self._is_due = False  # whether the record itself runs again now
+
+    def choose(self) -> Item | None:
+        """Return what may start now: the record itself if it is due, or else a trial, or None."""
+        return self.item if self._is_due else self.trials.next
+
+    def set_due(self, *, is_due: bool) -> None:
+        """Say whether the record runs again now, before any trial."""
+        self._is_due = is_due
+
+    def note_start(self, item: Item) -> None:
+        """Note that the result of `choose` has started."""
+        if item is self.item:
+            self._is_due = False
+        else:
+            self.trials.note_start()
 
 
 class WaitingPartition:
-    """Takes the place of `WaitingKeys`, whose methods it has. The partition makes one call at a time."""
+    """Lets a whole partition wait for one failed record, which makes one call at a time.
+
+    It takes the place of `WaitingKeys`, whose methods it has.
+    """
 
     def __init__(self, backlog: Backlog, find_function: FindFunction) -> None:
         self._backlog = backlog
         self._find_function = find_function
-        self._blocker: Blocker | None = None
-        self._is_running = False
+        self._blocker: Blocker | None = None  # from the failure of a record until it is done
+        self._rounds = Rounds()
+        self._is_running = False  # whether the partition has a call
         self.waits: dict[Key, Wait] = {}
-        """Of the blocker's key, if there is one."""
-        self.away_keys: set[Key] = set()
-        self.due_ms: int | None = None
-        """When the next round begins."""
+        """Of the key of the record that holds up the partition, if there is one."""
+
+    @property
+    def away_keys(self) -> set[Key]:
+        """The key of the failed record, if that waits until Redis or the database answers."""
+        return {key for key, wait in self.waits.items() if wait.outcome is FailureOutcome.AWAY}
 
     @property
     def has_outage(self) -> bool:
+        """Whether a failed record holds up the partition."""
         return self._blocker is not None
 
     @property
     def is_throttled(self) -> bool:
         """Whether the partition must be read further, because only a newer record can be a trial."""
-        return self._blocker is not None and self._blocker.has_searched_all
+        return self._blocker is not None and self._blocker.trials.has_searched_all
+
+    @property
+    def due_ms(self) -> int | None:
+        """When the next round of probes begins."""
+        return self._rounds.due_ms
 
     def choose(self, now_ms: int) -> Item | None:
-        """Return the record that should start next, or None if all must wait."""
-        blocker = self._blocker
-        if blocker is not None:
-            return blocker.item if blocker.is_due else blocker.trial
+        """Return the record that should start next, or None if all must wait. If none waits, it is the oldest."""
+        if self._blocker is not None:
+            return self._blocker.choose()
         first_of_held_keys = [self._backlog.lines[key][0] for key in self._backlog.held_keys]
         return min([*self._backlog.ready[:1], *first_of_held_keys], key=by_offset, default=None)
 
@@ -73,29 +174,22 @@ class WaitingPartition:
 
     def note_arrival(self, item: Item) -> None:
         """Note that a record was added to the backlog."""
-        blocker = self._blocker
-        if blocker is None or not blocker.has_searched_all:
-            return
-        is_ready = self._backlog.ready[-1:] == [item]
-        if is_ready and self._find_function(item.record) == blocker.function:
-            blocker.has_searched_all = False
-        else:
-            blocker.searched_offset = item.offset
-            self._backlog.limit_memory(item)
+        if self._blocker is not None:
+            self._blocker.trials.note_arrival(item)
 
     def note_start(self, item: Item) -> None:
         """Note that the call of a record begins."""
         self._is_running = True
-        blocker = self._blocker
-        if blocker is not None and item is blocker.item:
-            blocker.is_due = False
-        elif blocker is not None:
-            blocker.trial = None
+        if self._blocker is not None:
+            self._blocker.note_start(item)
 
     def note_done(self, item: Item, *, is_at_fault: bool) -> None:
-        """Note that a record has succeeded, or has left for a retry or dead-letter topic."""
+        """Note that a record has succeeded, or has left for a retry or dead-letter topic.
+
+        is_at_fault  whether it has left after an error of `outage_on` that other calls did not have
+        """
         if is_at_fault and item.key in self._backlog.lines:
-            self._backlog.hold(item.key)  # so that its next record needs no new evidence
+            self._backlog.hold(item.key)  # so that a failure of its next record counts without new trials
         else:
             self._backlog.let_go(item.key)
         blocker = self._blocker
@@ -104,92 +198,61 @@ class WaitingPartition:
         if item is blocker.item:
             self._blocker = None
             self.waits.clear()
-            self.away_keys.clear()
-        elif not blocker.has_good_trial:  # the outage may just have ended
-            blocker.has_good_trial = True
-            blocker.is_due = True
+        elif not blocker.trials.has_success:  # the outage may just have ended
+            blocker.trials.note_success()
+            blocker.set_due(is_due=True)
 
     def note_failure(self, item: Item, wait: Wait, duration_ms: int) -> None:
-        """Let a record wait, after it was put back."""
-        blocker = self._blocker
-        if blocker is None:
-            blocker = Blocker(item, self._find_function(item.record))
-            self._blocker = blocker
-        if item is not blocker.item:
-            failed_trials = blocker.bad_trials if blocker.has_good_trial else blocker.open_trials
-            failed_trials.append(item)
-            blocker.may_try = False
-            return
-        if item.key in self.waits:
-            wait.since_ms = self.waits[item.key].since_ms
-        self.waits[item.key] = wait
-        self.away_keys = {item.key} if wait.outcome is FailureOutcome.AWAY else set()
-        self._backlog.hold(item.key)
+        """Let the partition wait for a failed record, which is back in the backlog. A failed trial just waits again."""
+        if self._blocker is None:
+            self._blocker = Blocker(item, Trials(item, self._backlog, self._find_function))
+            self._rounds.reset_delay()
+        if item is self._blocker.item:
+            self.waits[item.key] = wait
+            self._backlog.hold(item.key)
+        else:
+            self._blocker.trials.note_failure(item)
 
     def note_end(self, items: Iterable[Item]) -> None:
-        """Note that the call of these records has ended, after `note_done` or `note_failure`."""
+        """Note that the call of these records has ended, after `note_done` or `note_failure`. Choose the next trial."""
         self._is_running = False
-        blocker = self._blocker
-        if blocker is not None and blocker.may_try and blocker.trial is None and not self.away_keys:
-            blocker.trial = self._take_trial(blocker)
+        if self._blocker is not None and not self.away_keys:
+            self._blocker.trials.choose_next()
 
     def yield_until(self, until_ms: int) -> None:
         """Do nothing, because no key is preferred to another."""
 
     def wake(self, key: Key, *, is_cleared: bool) -> None:
-        """Run the blocker again if it has this key. Unless an outage has ended, the trials have shown enough."""
+        """Run the failed record again if it has this key.
+
+        is_cleared  whether an outage has explained its failure. If not, the trials have shown enough for this round
+        """
         blocker = self._blocker
         if blocker is None or key != blocker.item.key:
             return
-        blocker.is_due = True
-        if is_cleared:
-            return
-        blocker.may_try = False
-        if blocker.trial is not None:
-            blocker.open_trials.appendleft(blocker.trial)
-            blocker.trial = None
+        blocker.set_due(is_due=True)
+        if not is_cleared:
+            blocker.trials.stop_for_this_round()
 
     def probe(self, key: Key) -> None:
-        """Run the blocker soon if it has this key."""
+        """Run the failed record soon if it has this key."""
         self.wake(key, is_cleared=False)
 
     def plan_round(self, now_ms: int) -> None:
-        """Set the time of the next round, once the calls of the last one have ended."""
-        blocker = self._blocker
-        if blocker is None or blocker.is_due or blocker.trial is not None or self._is_running:
-            self.due_ms = None
-        elif self.due_ms is None:
-            self.due_ms = now_ms + round(compute_delay_s(blocker.round_count) * 1000)
+        """Set the time of the next round of probes, once the calls of the last one have ended."""
+        if self._blocker is None or self._is_running or self._blocker.choose() is not None:
+            self._rounds.cancel()
+        else:
+            self._rounds.plan(now_ms)
 
     def advance(self, now_ms: int, accused_keys: Iterable[Key], *, can_serve: bool) -> None:
-        """Begin the round if it is due. `can_serve` is the answer for `away_keys`."""
+        """Begin the round of probes if it is due: run the failed record again, and in later rounds also trials.
+
+        can_serve  whether the server for which `away_keys` wait has answered
+        """
         blocker = self._blocker
-        if blocker is None or self.due_ms is None or self.due_ms > now_ms:
+        if blocker is None or not self._rounds.is_due(now_ms):
             return
-        self.due_ms = None
-        blocker.round_count += 1
-        blocker.is_due = can_serve or not self.away_keys
-        blocker.may_try = blocker.round_count >= ROUNDS_IN_ORDER
-        blocker.has_good_trial = False
-
-    # --- inside --------------------------------------------------------------------------------------------------
-
-    def _take_trial(self, blocker: Blocker) -> Item | None:
-        """Return the next trial: usually the first one that was never tried, or else the one tried longest ago."""
-        if blocker.has_good_trial and blocker.open_trials:  # these may only have met an outage that has ended
-            return blocker.open_trials.popleft()
-        if item := self._find_untried(blocker):
-            return item
-        failed_trials = blocker.open_trials or blocker.bad_trials
-        return failed_trials.popleft() if failed_trials else None
-
-    def _find_untried(self, blocker: Blocker) -> Item | None:
-        """Continue the search for a ready record of the blocker's function."""
-        ready = self._backlog.ready
-        start = bisect_right(ready, blocker.searched_offset, key=by_offset)
-        for item in ready[start : start + SEARCHED_MAX]:
-            blocker.searched_offset = item.offset
-            if self._find_function(item.record) == blocker.function:
-                return item
-        blocker.has_searched_all = start + SEARCHED_MAX >= len(ready)
-        return None
+        self._rounds.begin()
+        blocker.set_due(is_due=can_serve or not self.away_keys)
+        blocker.trials.begin_round(are_allowed=self._rounds.count >= ROUNDS_IN_ORDER)

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import re
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,13 +10,13 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from redbroker import Connection, Consumer, Producer
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
-from redbroker.app.handlers.commit.commits import SubscriptionCommits, format_metadata, parse_metadata
+from redbroker.app.handlers.commit.commits import SubscriptionCommits
+from redbroker.app.handlers.commit.deliveries import format_metadata
+from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.commit.skipped_events import SkippedEvents
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -35,18 +34,19 @@ ROOT = Path(__file__).parents[4]
 WORK = TopicPartition("work", 0)
 
 
-@given(st.integers(0, 10**12), st.dictionaries(st.integers(0, 1_000), st.integers(1, 9)), st.booleans())
-def test_metadata_contains_up_to_250_deliveries(offset: int, distances: dict[int, int], closing: bool) -> None:
-    deliveries = {offset + distance: times for distance, times in distances.items()}
-    text = format_metadata(offset, deliveries, closing=closing)
-    assert len(text) < 4_096
-    assert parse_metadata(OffsetAndMetadata(offset, text)) == (not closing, dict(sorted(deliveries.items())[:250]))
-
-
-@given(st.text() | st.just("open sesame") | st.just("1:2:3"))
-def test_metadata_of_other_clients_is_ignored(text: str) -> None:
-    ours = re.fullmatch(r"open|(open )?[0-9]+:[0-9]+( [0-9]+:[0-9]+)*", text)
-    assert ours or parse_metadata(OffsetAndMetadata(5, text)) == (False, {})
+def create_commits(
+    consumer: Consumer, lock: asyncio.Lock | None = None, ledger: str = "", **options: Any
+) -> SubscriptionCommits:
+    """Return commits that count deliveries, have no note of done records, and end their metadata with `ledger`."""
+    skipped_events = mock.create_autospec(SkippedEvents, instance=True)
+    skipped_events.advance.return_value = ledger
+    done_notes = mock.create_autospec(DoneNotes, instance=True)
+    done_notes.advance.return_value = ""
+    done_notes.was_ahead = lambda _: False
+    options = {"counts_deliveries": True} | options
+    return SubscriptionCommits(
+        consumer, dict, lock or asyncio.Lock(), skipped_events=skipped_events, done_notes=done_notes, **options
+    )
 
 
 async def test_a_record_that_makes_every_member_lose_its_partition_becomes_a_dead_letter(
@@ -100,15 +100,15 @@ async def test_a_delivery_is_not_counted_after_a_commit_whose_reply_was_lost(
 
     async with Consumer(storage=connection, group_id="g", enable_auto_commit=False) as consumer:
         consumer.assign([WORK])
-        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counts_deliveries=True)
+        commits = create_commits(consumer)
         await commits.start(WORK, 0)
         await commits.commit({WORK: 1})
         with monkeypatch.context() as patch:
             patch.setattr(connection.engine.offsets, "commit", lose_the_reply)
-            commits.partitions[WORK].deliveries[3] = 1
+            commits.partitions[WORK].deliveries.set_count(3, 1)
             with pytest.raises(KafkaError, match="lost"):
                 await commits.commit({WORK: 1})
-        del commits.partitions[WORK].deliveries[3]
+        commits.partitions[WORK].deliveries.set_count(3, 0)
         await commits.commit({WORK: 1})
         commit = (await consumer.committed())[WORK]
         assert (commit.offset, commit.metadata) == (1, "open")
@@ -118,7 +118,7 @@ async def test_a_commit_after_the_closing_one_does_not_say_that_the_member_has_d
     await connection.engine.topics.create("work", 1)
     async with Consumer(storage=connection, group_id="g", enable_auto_commit=False) as consumer:
         consumer.assign([WORK])
-        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counts_deliveries=True)
+        commits = create_commits(consumer)
         await commits.start(WORK, 0)
         await asyncio.gather(commits.commit({WORK: 1}, closing=[WORK]), commits.commit({WORK: 1}))
         commit = (await consumer.committed())[WORK]
@@ -196,7 +196,7 @@ async def test_a_commit_is_stored_in_time_although_earlier_deliveries_cannot_be_
     settings: dict[str, Any] = {"group_id": "g", "enable_auto_commit": False, "auto_offset_reset": "earliest"}
     async with Consumer(storage=connection, **settings) as consumer:
         consumer.assign([WORK, other])
-        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counts_deliveries=True)
+        commits = create_commits(consumer)
         await commits.start(WORK, 0)
         await consumer.getmany(1, 1_000)
         with monkeypatch.context() as patch:
@@ -266,7 +266,7 @@ async def take_over(
     """Start at offset 0 of `FIRST`, which the previous member has committed with `metadata`."""
     await consumer.commit({FIRST: OffsetAndMetadata(0, metadata)})
     await values(consumer, 40)
-    commits = SubscriptionCommits(consumer, dict, lock or asyncio.Lock(), **{"counts_deliveries": True} | options)
+    commits = create_commits(consumer, lock, **options)
     await commits.start(FIRST, 0)
     return commits
 
@@ -352,11 +352,11 @@ async def test_the_last_commit_decides_which_deliveries_are_counted(
     consumer: Consumer, metadata: str, options: dict[str, Any], last_unfinished: int, last_counted: int
 ) -> None:
     commits = await take_over(consumer, metadata, **options)
-    assert commits.last_unfinished_offset(FIRST) == last_unfinished
+    assert commits.find_interrupted_end(FIRST) == last_unfinished + 1
     counted = [offset for offset in range(6_000) if commits.counts_delivery(FIRST, offset)]
     assert counted == list(range(last_counted + 1))
     commits.forget([FIRST])
-    assert commits.last_unfinished_offset(FIRST) == -1
+    assert commits.find_interrupted_end(FIRST) == 0
     assert not commits.counts_delivery(FIRST, 0)
 
 
@@ -411,7 +411,7 @@ async def test_a_partition_that_is_lost_while_it_starts_is_not_committed(
     consumer: Consumer, lost: TopicPartition, expected: tuple[int, str] | None
 ) -> None:
     await values(consumer, 1)
-    commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counts_deliveries=True)
+    commits = create_commits(consumer)
 
     async def lose_a_partition(partition: TopicPartition) -> dict[TopicPartition, None]:
         commits.forget([lost])
@@ -430,9 +430,7 @@ async def test_the_first_position_from_latest_is_stored_before_a_handler_runs(co
     restart_positions: dict[TopicPartition, OffsetAndMetadata] = {}
     async with reader(connection, group_id="g", enable_auto_commit=False, auto_offset_reset="latest") as consumer:
         consumer.assign([FIRST])
-        commits = SubscriptionCommits(
-            consumer, dict, asyncio.Lock(), counts_deliveries=False, restart_positions=restart_positions
-        )
+        commits = create_commits(consumer, counts_deliveries=False, restart_positions=restart_positions)
         await commits.start(FIRST, await consumer.position(FIRST))
         assert await load_commit(consumer) == (2, "")
         await commits.commit({FIRST: 3})
@@ -444,16 +442,9 @@ async def test_the_first_position_from_latest_is_stored_before_a_handler_runs(co
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("ledger_length", "length_max"), [(1_700, 2_048), (3_600, 4_096)])
 async def test_deliveries_make_room_for_skipped_events(consumer: Consumer, ledger_length: int, length_max: int) -> None:
-    skipped_events = mock.create_autospec(SkippedEvents, instance=True)
-    skipped_events.advance.return_value = "x" * ledger_length
     deliveries = dict.fromkeys(range(200), 1)
-    await take_over(consumer, format_metadata(0, deliveries, running_batch_end=500), skipped_events=skipped_events)
+    await take_over(consumer, format_metadata(0, deliveries, running_end=501), ledger="x" * ledger_length)
     _, metadata = await load_commit(consumer) or (0, "")
     assert metadata.startswith("open 0:1 1:1 ")
     assert metadata.endswith(" 500:0 " + "x" * ledger_length)
     assert length_max - 10 < len(metadata) <= length_max
-
-
-@pytest.mark.parametrize("metadata", ["open x:1", "open 1:x", "open ²:1", "open 1:²"])
-def test_a_delivery_has_only_ascii_digits(metadata: str) -> None:
-    assert parse_metadata(OffsetAndMetadata(5, metadata)) == (False, {})

@@ -8,8 +8,8 @@ from typing import Any, Literal
 import pytest
 
 from redbroker import Connection, RedBroker
-from redbroker.app.handlers.commit import done_notes
-from redbroker.app.handlers.commit.commits import parse_metadata
+from redbroker.app.handlers.commit import partition_notes
+from redbroker.app.handlers.commit.deliveries import parse_metadata
 from redbroker.app.handlers.order import backlog
 from redbroker.app.sending.sender import Sender
 from redbroker.base.background import FINISH_S
@@ -59,7 +59,7 @@ async def test_no_series_of_deploys_repeats_or_skips_a_record(
     place: str,
 ) -> None:
     """Each deploy breaks other keys, and some stop before they have read as far as the one before."""
-    monkeypatch.setattr(done_notes, "SMALL_RECORDS_MAX", {"journal": 0, "both": 60}.get(place, 1_000))
+    monkeypatch.setattr(partition_notes, "SMALL_RECORDS_MAX", {"journal": 0, "both": 60}.get(place, 1_000))
     for journals in (DoneJournals, RemoteDoneJournals):
         monkeypatch.setattr(journals, "is_supported", place != "as on Kafka")
     dice = random.Random(seed)
@@ -173,7 +173,7 @@ async def test_no_commit_waits_for_the_deletion_of_a_journal(
         await asyncio.sleep(delete_s)
         await delete(*args)
 
-    monkeypatch.setattr(done_notes, "SMALL_RECORDS_MAX", 0)
+    monkeypatch.setattr(partition_notes, "SMALL_RECORDS_MAX", 0)
     monkeypatch.setattr(DoneJournals, "delete", delete_slowly)
     history = History(valkey.url, {"ann"})
     async with asyncio.timeout(60), history.app:
@@ -218,7 +218,7 @@ async def test_a_lost_journal_is_written_again_or_else_records_repeat(
     caplog: pytest.LogCaptureFixture,
     is_lost_while_running: bool,
 ) -> None:
-    monkeypatch.setattr(done_notes, "SMALL_RECORDS_MAX", 0)
+    monkeypatch.setattr(partition_notes, "SMALL_RECORDS_MAX", 0)
     key = GroupKeys(connection.settings.key_prefix, "history").done
     history = History(valkey.url, {"ann"})
     async with history.app:
@@ -260,7 +260,7 @@ async def test_what_is_done_behind_a_slow_call_stays_done(
             await asyncio.sleep(hangs_s)
             return (await load_commit(connection)).metadata
 
-    assert ("done=" in await deploy(hangs=True)) == (hangs_s > done_notes.SLOW_S)
+    assert ("done=" in await deploy(hangs=True)) == (hangs_s > partition_notes.SLOW_S)
     assert await deploy(hangs=False) == ""
     assert sorted(handled) == list(range(100))
 

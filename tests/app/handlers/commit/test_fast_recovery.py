@@ -12,7 +12,7 @@ import pytest
 
 from redbroker import Connection
 from redbroker.app.app import RedBroker
-from redbroker.app.handlers.commit.commits import parse_metadata
+from redbroker.app.handlers.commit.deliveries import parse_metadata
 from redbroker.app.handlers.commit.fast_recovery import FIRST_RECORDS
 from redbroker.app.retries import Retry
 from redbroker.base.types import TopicPartition

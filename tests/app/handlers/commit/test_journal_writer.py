@@ -9,7 +9,8 @@ from redbroker.app.handlers.commit import journal_writer
 from redbroker.app.handlers.commit.inherited_note import InheritedNote
 from redbroker.app.handlers.commit.journal_writer import JournalWriter
 from redbroker.app.handlers.commit.own_note import OwnNote
-from redbroker.app.handlers.order.backlog import Backlog, Item
+from redbroker.app.handlers.order.backlog import Backlog
+from redbroker.app.handlers.order.item import Item
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.offsets import Committed
@@ -47,13 +48,13 @@ class Journals:
 async def own_partition(journals: Journals, commit: Committed, committed_done: set[int]) -> tuple[Committed, set[int]]:
     """Work as one owner, and check each note. Return the last commit, and what is done by it."""
     dice = journals.dice
-    backlog = Backlog(is_parallel=False)
+    backlog = Backlog(0, is_parallel=False)
     commits = SimpleNamespace(get_leader_epoch=lambda _: -1)
     inherited = InheritedNote("g", FIRST, commit, commits=commits, journals=journals, skipped_events=None)
     writer = JournalWriter(journals, "g", FIRST, backlog)
     done = set(committed_done)
     running: list[Item] = []
-    position = 0
+    own_end = 0
 
     def finish_some() -> None:
         for item in dice.sample(running, min(len(running), dice.randrange(8))):
@@ -63,7 +64,7 @@ async def own_partition(journals: Journals, commit: Committed, committed_done: s
 
     journals.meanwhile = finish_some
     for _ in range(dice.randrange(1, 25)):
-        first = max(0, backlog.read_end)
+        first = backlog.read_end
         for offset in range(first, min(END, first + dice.randrange(1, 40))):
             record = ConsumerRecord("orders", 0, offset, 0, None, None)
             if await inherited.contains(record):
@@ -72,8 +73,8 @@ async def own_partition(journals: Journals, commit: Committed, committed_done: s
                 running.append(Item(offset, None, record))
                 backlog.add(running[-1], offset + 1)
         finish_some()
-        note = OwnNote(backlog, inherited, leader_epoch=-1, first_skips={}, position_min=position)
-        position = note.position
+        note = OwnNote(backlog, inherited, leader_epoch=-1, first_skips={}, earlier_end=own_end)
+        own_end = note.own_end
         noted_done = set(done)
         try:
             pointer = await writer.write(note)

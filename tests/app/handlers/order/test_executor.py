@@ -39,7 +39,7 @@ def create_executor(handle, *, parallel, in_flight_max, concurrency=16, **option
 
 def submit(executor: Executor, partition: TopicPartition, offset: int, key: object, number: int) -> None:
     if partition not in executor.partitions:
-        executor.add_partition(partition)
+        executor.add_partition(partition, offset)
     record = ConsumerRecord(*partition, offset=offset, timestamp_ms=0, key=None, value=number)
     executor.submit(partition, key, record, offset + 1)
 
@@ -118,10 +118,10 @@ async def test_no_offset_after_an_unfinished_record_is_committable() -> None:
     assert executor.committable() == {P0: 3}
 
 
-async def test_records_up_to_the_last_lone_offset_run_one_at_a_time() -> None:
+async def test_records_that_a_member_may_have_died_of_run_one_at_a_time() -> None:
     handler = BlockingHandler()
     executor = create_executor(
-        handler, parallel=3, in_flight_max=10, last_lone_offset=lambda partition: 1 if partition == P0 else -1
+        handler, parallel=3, in_flight_max=10, find_alone_end=lambda partition: 2 if partition == P0 else 0
     )
     for number in range(5):
         submit(executor, P0, number, number, number)

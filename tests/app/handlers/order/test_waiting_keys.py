@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 
 from redbroker import Connection, Context, RedBroker, Retry
 from redbroker.app.handlers import read_limits
-from redbroker.app.handlers.commit.commits import parse_metadata
+from redbroker.app.handlers.commit.deliveries import parse_metadata
 from redbroker.client.types import OffsetAndMetadata
 from tests.support.apps import host_of
 from tests.support.reading import FIRST, committed, reader, values

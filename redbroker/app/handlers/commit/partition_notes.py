@@ -1,0 +1,278 @@
+"""The note of done records for the next commit of one owned partition: when it is made anew, and where it is stored."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.app.handlers.commit.journal_writer import JournalWriter
+from redbroker.app.handlers.commit.own_note import OwnNote
+from redbroker.app.sending.result_buffer import IsDone
+from redbroker.base.errors import KafkaError
+from redbroker.engine.rules.done_journal import JournalPointer, parse_pointer
+from redbroker.engine.rules.done_records import DoneRecords, format_done, parse_done
+from redbroker.engine.rules.group_position import find_done_end
+
+if TYPE_CHECKING:
+    from redbroker.app.handlers.commit.inherited_note import InheritedNote
+    from redbroker.app.handlers.commit.skipped_events import SkippedEvents
+    from redbroker.app.handlers.order.backlog import Backlog
+    from redbroker.base.types import TopicPartition
+    from redbroker.client.consumer.commits import Commits
+    from redbroker.engine.interface import ClientDoneJournals
+
+log = logging.getLogger(__name__)
+
+FULL_SHARE = 0.8
+"""Of the room in the metadata. The rest is for the records that are read already."""
+SMALL_RECORDS_MAX = 1_000
+"""With more open records, a note is a journal, so that a commit does not get dearer with each."""
+SLOW_S = 1.0
+"""A record is slow once it has held the commit for so long. The last commit of a partition does not wait for that."""
+RECORDS_PER_S = 100_000
+"""A whole note is written anew at most so often that it goes over this many waiting records in a second."""
+UNMEASURED_MIN = 250
+UNMEASURED_SHARE = 0.05
+"""Between commits, a note is measured when so many more records are done, and such a share of those that wait."""
+
+
+class Note(NamedTuple):
+    """Says which records before `end` are done: `packed` for the metadata, or as a `pointer` to a journal.
+
+    The note of an earlier owner can have both.
+    """
+
+    end: int = 0
+    packed: str = ""
+    pointer: JournalPointer | None = None
+    done_count: int = 0
+    """How many of the records that this member has read were done when it made the note."""
+    is_own_done: IsDone = lambda _offset, _key: False
+    """Returns whether it says that this member has done a record."""
+
+    @classmethod
+    def parse(cls, offset: int, metadata: str) -> Note:
+        """Return the note of a stored commit."""
+        done = parse_done(offset, metadata)
+        return cls(find_done_end(offset, metadata), done.pack() if done else "", parse_pointer(offset, metadata))
+
+    def format(self, offset: int) -> str:
+        """Return the words for the metadata of a commit at `offset`; "" if that offset covers all of the note."""
+        if self.end <= offset:
+            return ""
+        words = [format_done(offset, self.packed)] if self.packed else []
+        if self.pointer is not None:
+            words.append(self.pointer.format(offset))
+        return " ".join(words)
+
+
+NO_NOTE = Note()
+"""Calls no record done."""
+
+
+class _Oldest(NamedTuple):
+    """The record at `offset` has been the oldest unfinished one since `since_s`."""
+
+    offset: int
+    since_s: float
+
+
+class SlowRecordWatch:
+    """Notices when the same record keeps the commits of a partition from advancing."""
+
+    def __init__(self) -> None:
+        self._oldest: _Oldest | None = None
+        self.has_slow_record = False
+
+    def update(self, unfinished: list[int], now_s: float) -> None:
+        """Set `has_slow_record` to whether the first of the `unfinished` offsets has been the first for `SLOW_S`."""
+        if not unfinished:
+            self.has_slow_record = False
+            return
+        if self._oldest is None or self._oldest.offset != unfinished[0]:
+            self._oldest = _Oldest(unfinished[0], now_s)
+        self.has_slow_record = now_s - self._oldest.since_s >= SLOW_S
+
+
+class Tries:
+    """The tries to make a new note. One fails if its note does not fit, or cannot be stored."""
+
+    def __init__(self) -> None:
+        self._done_count: int | None = 0  # the done records at the last try. None if that try is to be repeated
+        self._next_s = 0.0  # no further try begins before this time
+
+    def is_due(self, done_count: int, now_s: float) -> bool:
+        """Return whether another try is useful and allowed, now that so many records are done."""
+        return done_count != self._done_count and now_s >= self._next_s
+
+    def count_untried(self, done_count: int) -> int:
+        """Return how many of so many done records the last try has not seen."""
+        return done_count if self._done_count is None else done_count - self._done_count
+
+    def note_try(self, done_count: int) -> None:
+        """Note a try at which so many records are done."""
+        self._done_count = done_count
+
+    def ask_for_another(self) -> None:
+        """Make another try useful, even if no further record is done."""
+        self._done_count = None
+
+    def delay_next(self, open_count: int) -> None:
+        """Delay the next try, the longer the more unfinished records it has to describe."""
+        self._next_s = time.monotonic() + open_count / RECORDS_PER_S
+
+
+class PartitionNotes:
+    """Keeps the note for the commits of one partition, while this member owns it.
+
+    inherited     the note of the previous owner, if that has done records which this member reads again
+    measure_room  returns how many characters of the metadata a note may have
+    """
+
+    def __init__(
+        self,
+        group: str,
+        partition: TopicPartition,
+        backlog: Backlog,
+        inherited: InheritedNote | None,
+        *,
+        commits: Commits,
+        journals: ClientDoneJournals,
+        skipped_events: SkippedEvents,
+        measure_room: Callable[[], int],
+    ) -> None:
+        self._partition = partition
+        self.backlog = backlog
+        self.inherited = inherited
+        self._commits = commits
+        self._journals = journals
+        self._skipped_events = skipped_events
+        self._measure_room = measure_room
+        self.journal = JournalWriter(journals, group, partition, backlog)
+        self.slow_watch = SlowRecordWatch()
+        self.tries = Tries()
+
+        self.note = NO_NOTE if inherited is None else Note.parse(inherited.commit.offset, inherited.commit.metadata)
+        """For the next commit."""
+        self.is_full = False
+        """Whether the note must fit into the metadata, and has hardly any room left there."""
+        self.own_end = 0
+        """This member has described the records before this offset. Its later notes describe at least these."""
+        self._is_owned = True
+
+    @property
+    def done_end(self) -> int:
+        """All records that are known to be done, by this member or an earlier one, lie before this offset."""
+        return max(self.note.end, self.backlog.done_end)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether records are done that the note does not have."""
+        return self.note.done_count != self.backlog.done_count
+
+    @property
+    def needs_measuring(self) -> bool:
+        """Whether so many records are done since the last try of a note that `is_full` may be wrong."""
+        backlog = self.backlog
+        unmeasured_max = max(UNMEASURED_MIN, len(backlog.unfinished) * UNMEASURED_SHARE)
+        return self.tries.count_untried(backlog.done_count) >= unmeasured_max
+
+    def note_offset(self, offset: int) -> None:
+        """Note the offset of the next commit. If that covers all done records, no note takes any room."""
+        if self.done_end <= offset:
+            self.is_full = False
+
+    def go_back_to(self, stored_note: Note) -> None:
+        """Continue with the note of an earlier commit, and try a new one as if this member had made none."""
+        self.note = stored_note
+        self.tries.note_try(done_count=0)
+
+    def close(self) -> None:
+        """Note that this member has lost the partition, so that it begins no further write of a journal."""
+        self._is_owned = False
+
+    async def renew(self, timeout_s: float) -> None:
+        """Make `note` say what is done now: in the metadata if that is small, and else in a journal.
+
+        If the journal cannot be written within `timeout_s`, the old note stays, and a later commit tries again.
+        """
+        if not self._is_owned:  # it was lost before this task began
+            return
+        if not self._journals.is_supported:
+            self.renew_in_metadata()
+            return
+        own_note = self._begin_try()
+        if own_note.open_count <= SMALL_RECORDS_MAX and self._put_in_metadata(own_note.describe()):
+            self.is_full = False
+            return
+        note = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                note = await self._write_journal(own_note)
+        except (KafkaError, TimeoutError) as error:
+            log.debug("%s: the journal of done records cannot be written: %r", self._partition, error)
+            if isinstance(error, KafkaError) and not error.retriable:
+                self.renew_in_metadata()
+                return
+        if note is None:
+            self.tries.ask_for_another()
+            self.tries.delay_next(own_note.open_count)
+        else:
+            self.note = note
+            self.is_full = False
+
+    def renew_in_metadata(self) -> None:
+        """Make `note` say what is done now, if that fits into the metadata, and set `is_full`.
+
+        A key with many waiting records is named in place of them only to save room: a lag cannot count these records.
+        """
+        full_length = self._measure_room() * FULL_SHARE
+        own_note = self._begin_try()
+        done = own_note.describe()
+        length = len(done.pack())
+        if length > full_length:
+            done_with_names = own_note.describe(names_keys=True)
+            length_with_names = len(done_with_names.pack())
+            if length_with_names < length:
+                done = done_with_names
+                length = length_with_names
+        self.is_full = length > full_length
+        self.tries.delay_next(len(self.backlog.unfinished))
+        self._put_in_metadata(done)
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _begin_try(self) -> OwnNote:
+        """Note a try to make a new note, advance `own_end`, and return what is done now."""
+        own_note = OwnNote(
+            self.backlog,
+            self.inherited,
+            leader_epoch=self._commits.get_leader_epoch(self._partition),
+            first_skips=self._skipped_events.find_first_skips(self._partition),
+            earlier_end=self.own_end,
+        )
+        self.own_end = own_note.own_end
+        self.tries.note_try(own_note.done_count)
+        return own_note
+
+    def _put_in_metadata(self, done: DoneRecords) -> bool:
+        """Make this the note of the next commit. Return False, and keep the old note, if the metadata has no room."""
+        packed = done.pack()
+        if len(packed) > self._measure_room():
+            return False
+        self.note = Note(done.end, packed, done_count=self.backlog.done_count, is_own_done=done.contains)
+        return True
+
+    async def _write_journal(self, own_note: OwnNote) -> Note | None:
+        """Store what is done in the journal, and return the note that points to it, or None. Raises KafkaError.
+
+        If Redis has lost earlier entries of the journal, try once more with a new one.
+        """
+        pointer = await self.journal.write(own_note)
+        if pointer is None and self._is_owned:
+            own_note = self._begin_try()
+            pointer = await self.journal.write(own_note)
+        if pointer is None:
+            return None
+        return Note(pointer.end, pointer=pointer, done_count=own_note.done_count, is_own_done=self.journal.contains)
