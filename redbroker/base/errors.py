@@ -252,7 +252,7 @@ ErrorKind = Literal[
     "redis_closed_handshake",  # it has closed the connection during the TLS handshake
     "redis_lost_data",
 ]
-"""The causes that RedBroker itself tells apart, although they share their error code with others."""
+"""The causes that RedBroker itself distinguishes, although they share their error code with others."""
 
 
 class KafkaError(Exception):

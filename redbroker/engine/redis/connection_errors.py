@@ -12,7 +12,7 @@ from redbroker.engine.redis.credentials import Login
 
 QUOTE_LENGTH_MAX = 200
 VOTER_WRONG_PASSWORD = "WRONGPASS this is not the password of the voters"
-"""A voter's reply to a wrong password. Never change it: each release tells a voter from a Redis server by it."""
+"""A voter's reply to a wrong password. Never change it: each release recognises a voter by it."""
 
 
 class ConnectionRejected(ConnectionError):
