@@ -3,6 +3,8 @@
 from collections.abc import Awaitable, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.late_module import IMPORT_LOCK
+
 if TYPE_CHECKING:
     from redbroker.admin.applications import StreamApplication
     from redbroker.admin.extensions import (
@@ -29,63 +31,74 @@ class AdminFeatures:
 
     @property
     def job_reader(self) -> JobReader:
-        from redbroker.features.jobs.admin import trace
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.admin import trace
 
         return trace
 
     @property
     def job_resender(self) -> JobResender:
-        from redbroker.features.jobs.admin import resending
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.admin import resending
 
         return resending
 
     @property
     def queues(self) -> QueueChanger:
-        from redbroker.features.jobs.admin import queue_changes
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.admin import queue_changes
 
         return queue_changes
 
     async def request_queue_change(self, worker: WorkerConnection, queue: str, change: QueueChange, job: str) -> str:
-        from redbroker.features.jobs.admin.port_changes import request_change
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.admin.port_changes import request_change
 
         return await request_change(worker, queue, change, job)
 
     def find_builder(self, name: str) -> Builder[object] | None:
-        from redbroker.features.jobs.admin.queue_index import REPORTS
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.admin.queue_index import REPORTS
 
         return REPORTS.get(name)
 
     async def count_schedules(self, engine: Engine, topic: Topic) -> int:
-        from redbroker.features.jobs.storage.parts import JobParts
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.storage.parts import JobParts
 
         return await engine.part(JobParts).schedules.count(topic)
 
     async def load_share_records(
         self, engine: Engine, group: str, topic: Topic, records: Sequence[NamedRecord], now_ms: int
     ) -> list[ShareRecordRow]:
-        from redbroker.features.jobs.admin.progress import load_records
+        with IMPORT_LOCK:
+            from redbroker.features.jobs.admin.progress import load_records
 
         return await load_records(engine, group, topic, records, now_ms)
 
     def parse_application(self, engine: Engine, name: str, description: bytes) -> StreamApplication:
-        from redbroker.features.streams.admin.overviews import ApplicationOverview
+        with IMPORT_LOCK:
+            from redbroker.features.streams.admin.overviews import ApplicationOverview
 
         return ApplicationOverview(engine, name, description)
 
     def open_schema_registry(self, url: str, timeout_s: float) -> TypeNameReader:
-        from redbroker.features.schemas.admin.type_names import SchemaNames
+        with IMPORT_LOCK:
+            from redbroker.features.schemas.admin.type_names import SchemaNames
 
         return SchemaNames(url, timeout_s)
 
     async def check_tier(self, engine: Engine, *, uses_bucket: bool) -> tuple[str, list[Finding]]:
-        from redbroker.features.tier.admin.findings import check_tier
+        with IMPORT_LOCK:
+            from redbroker.features.tier.admin.findings import check_tier
 
         return await check_tier(engine, uses_bucket=uses_bucket)
 
     def load_voters(self, storage: Storage, settings: Settings) -> Awaitable[VoterStatus | None]:
         if storage.quorum is None:
             return _load_no_voters()
-        from redbroker.features.quorum.problems import load_status
+        with IMPORT_LOCK:
+            from redbroker.features.quorum.problems import load_status
 
         return load_status(settings, storage.quorum)
 

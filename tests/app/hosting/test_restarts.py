@@ -10,10 +10,11 @@ from unittest import mock
 
 import pytest
 
-from redbroker import Connection, Consumer, RedBroker, Retry
+from redbroker import Connection, RedBroker, Retry
 from redbroker.app.hosting import restarts
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.consumer import Consumer
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
 from redbroker.features.jobs.app.reporter import Reporter
 from redbroker.features.jobs.storage.finished import FinishedJobs
