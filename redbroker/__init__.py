@@ -127,7 +127,9 @@ def __getattr__(name: str) -> Any:
     value = getattr(importlib.import_module(module_name), name)
     if name in ("RedBroker", "BatchContext", "BatchRecord", "add_log_fields"):
         # A program can log with a format such as `%(topic)s` before it creates its app, or without one.
-        importlib.import_module("redbroker.app.calls.log_fields").wrap_formats()
+        from redbroker.app.calls.log_fields import wrap_formats
+
+        wrap_formats()
     globals()[name] = value
     return value
 
