@@ -5,7 +5,6 @@ import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from redbroker.base import anyio_scopes
@@ -33,16 +32,18 @@ def preload(settings: Settings, extensions: StorageExtensions) -> None:
 
     If they were imported while a timeout runs, a slow disk could use it up, and the error would blame the server.
     """
-    import_module("redbroker.engine.assembly")
-    import_module("redbroker.engine.redis.storage")
+    import_late("redbroker.engine.assembly")
+    import redbroker.engine.redis.storage
+
     if is_embedded(settings.storage_url):
-        import_module("redbroker.engine.redis.embedded")
+        import redbroker.engine.redis.embedded  # noqa: F401
     if "+voters://" in settings.storage_url:
         extensions.load_voters()
     # These two are needed to resolve host names.
-    import_module("encodings.idna")
+    import encodings.idna  # noqa: F401
+
     with contextlib.suppress(RuntimeError):  # the main thread has ended
-        import_module("concurrent.futures.thread")
+        import concurrent.futures.thread  # noqa: F401
 
 
 def preload_reading() -> None:

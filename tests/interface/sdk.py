@@ -12,6 +12,7 @@ from annotationlib import Format
 from collections.abc import Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from redbroker.base.errors import KafkaError
 from redbroker.base.late_module import LateModule
 
 MODULES = ("redbroker", "redbroker.blocking", "redbroker.pytest_plugin")
@@ -205,6 +206,8 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
                 elif callable(value) or isinstance(value, classmethod | staticmethod):
                     found[name] = value
     internal = INTERNAL.get(cls.__name__, "").split()
+    if issubclass(cls, KafkaError):
+        internal.append("kind")
     for name, value in found.items():
         if (name[0] != "_" or name in PROTOCOLS) and name not in internal:
             yield name, value
@@ -225,13 +228,16 @@ def _assigned(init: Any) -> dict[str, str]:
 
 
 def read_annotations(value: Any) -> dict[str, str]:
-    """Return the annotations of a class or function as the code writes them."""
+    """Return the annotations of a class or function as the code writes them, without the internal `kind` of errors."""
     return inspect.get_annotations(value, format=Format.STRING)
 
 
 def read_signature(value: Any) -> inspect.Signature:
     """Return a signature whose annotations are as the code writes them."""
-    return inspect.signature(value, annotation_format=Format.STRING)
+    signature = inspect.signature(value, annotation_format=Format.STRING)
+    if inspect.isclass(value) and value.__init__ is KafkaError.__init__:
+        return signature.replace(parameters=[each for each in signature.parameters.values() if each.name != "kind"])
+    return signature
 
 
 def _signature(value: Any, *, bound: bool = False) -> str:
