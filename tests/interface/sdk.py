@@ -47,7 +47,6 @@ INTERNAL = {
     "Admin": "async_class cancels_calls config",
     "AppTest": "app",
     "Application": "is_sorted keep operations orders part_of starts stored stored_as tables unused",
-    "BatchRecord": "has_ended",
     "Connection": "api engine logs_risks",
     "Consumer": "async_class cancels_calls commits config membership",
     "Delivery": "__init__",
