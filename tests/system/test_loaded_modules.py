@@ -247,7 +247,15 @@ def test_a_plain_handler_loads_its_runner_at_the_start_and_no_other(valkey: Serv
 
 
 def test_a_queue_loads_its_runner_at_the_start(valkey: Server) -> None:
-    assert list_loaded_modules(JOB + SUCCEED_AND_FAIL, valkey) >= OF_JOBS | OF_RUNNERS
+    of_cleanup = {"redbroker.features.jobs.storage.cancelled_jobs", "redbroker.features.jobs.storage.finished"}
+    assert list_loaded_modules(JOB + SUCCEED_AND_FAIL, valkey) >= OF_JOBS | OF_RUNNERS | of_cleanup
+
+
+def test_a_connection_loads_the_parts_for_voters_before_it_connects() -> None:
+    program = "import sys, redbroker; redbroker.Connection(sys.argv[1]); print(*sys.modules)"
+    modules = set(run_program(program, "redis+voters://127.0.0.1:1").split())
+    assert modules >= {"redbroker.features.quorum.redis.voters", "redbroker.features.quorum.redis.in_sync_copies"}
+    assert not list_features(set(run_program(program, "redis://127.0.0.1:1").split()))
 
 
 def test_the_first_query_of_an_app_without_streams_imports_nothing(valkey: Server) -> None:

@@ -31,6 +31,7 @@ class AllFeatures:
 
     def load_voters(self) -> Voters:
         with IMPORT_LOCK:
+            from redbroker.features.quorum.redis import in_sync_copies  # noqa: F401 - now, before any timeout runs
             from redbroker.features.quorum.redis.voters import QuorumVoters
 
         return QuorumVoters()

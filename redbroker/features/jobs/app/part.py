@@ -38,6 +38,7 @@ class QueuesPart(Part):
         """
         if self._declared.has_work:
             from redbroker.features.jobs.app import listing  # noqa: F401
+            from redbroker.features.jobs.storage import cancelled_jobs, finished  # noqa: F401
         if self._workers:
             from redbroker.features.jobs.app import own_process, runner  # noqa: F401
             from redbroker.features.jobs.app.sets import opening  # noqa: F401
