@@ -35,13 +35,6 @@ def import_late(name: str) -> ModuleType:
         return import_module(name)
 
 
-def import_now(*modules: object) -> None:
-    """Import the module of each `LateModule` now, so that its first use does not count against a timeout."""
-    for module in modules:
-        if isinstance(module, LateModule):
-            import_late(module._name)
-
-
 def _release_in_child() -> None:
     with contextlib.suppress(RuntimeError):  # uWSGI can call this without the hook before the fork
         IMPORT_LOCK.release()
