@@ -40,7 +40,7 @@ from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.requests.config_resources import AUTHORIZER
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
-from redbroker.cli.wiring import load_apis
+from redbroker.cli.wiring import BROKER_EXTENSIONS, load_apis
 from redbroker.engine.log.log import Append
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from redbroker.engine.rules.streams_groups.heartbeat import StreamsHeartbeat
@@ -517,7 +517,8 @@ async def test_questions_about_operations_and_lists_are_not_in_the_audit_log(
 
 def test_acls_are_on_if_clients_log_in() -> None:
     def authorizer(**settings: Any) -> type[Authorizer]:
-        return type(Server(RawEngine(), Settings(**settings)).broker.authorizer)  # type: ignore[arg-type]
+        server = Server(RawEngine(), Settings(**settings), BROKER_EXTENSIONS)  # type: ignore[arg-type]
+        return type(server.broker.authorizer)
 
     login = ("public=sasl_plaintext://127.0.0.1:0",)
     assert authorizer() is Authorizer

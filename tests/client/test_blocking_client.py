@@ -332,7 +332,7 @@ def test_the_blocking_clients_have_the_methods_of_the_async_ones(client: type) -
     names = {name for name in vars(theirs) if not name.startswith("_") and callable(getattr(theirs, name))}
     missing = {name for name in names if not callable(getattr(client, name, None))}
     not_needed = {"ready"} & names  # the blocking `send_nowait` waits
-    assert missing == not_needed, "fix: add the method in redbroker/client/blocking.py, with from_sync or from_async"
+    assert missing == not_needed, "fix: add the method in redbroker/blocking.py, with from_sync or from_async"
 
 
 def test_a_consumer_whose_close_is_interrupted_still_commits(valkey: Server) -> None:

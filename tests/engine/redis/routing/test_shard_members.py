@@ -185,10 +185,8 @@ async def test_a_crashed_replica_is_awaited_although_another_master_does_not_kno
         replica_id = read_id(replica)
         other_address = parse_address(other_master.address)
         async with open_engine(Settings(storage_url=master.url)) as engine:
-            monkeypatch.setattr(
-                "redbroker.engine.redis.routing.masters.discover",
-                lambda target, _: ask_node(other_address, target.access),
-            )
+            access = engine.storage.target.access
+            monkeypatch.setattr(engine.storage.masters, "_find_masters", lambda _: ask_node(other_address, access))
             replica.kill()
             other_master.command("CLUSTER", "FORGET", replica_id)  # later servers would pass this on
             await engine.storage.masters.refresh()
