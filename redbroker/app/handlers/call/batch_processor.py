@@ -94,6 +94,7 @@ class BatchProcessor(Processor):
         """
         first = records[0]
         topic = self._subscription.topic
+        # A record from a retry topic must not run together with another record of its key.
         if self._key_guard.retry_keys or first.topic != topic.name:
             await self._key_guard.wait_for_keys(records)
         if topic.has_schemas:
@@ -101,9 +102,10 @@ class BatchProcessor(Processor):
         await self._confirm_session()
         try:
             if len(records) > 1:
-                await self._chain.run_attempt(self._deliver_noted, records, first, batch=records)
+                await self._chain.run_attempt(self._deliver_with_crash_guard, records, first, batch=records)
             elif self._commits.counts_delivery(TopicPartition(first.topic, first.partition), first.offset):
-                # `delivery_limit` applies only to a record that is alone.
+                # The partition's previous member died, maybe of this record. Only a record that is alone can be blamed,
+                # so only its deliveries count towards `delivery_limit`.
                 await self._chain.run_attempt(self._deliver_counted, first, first)
             else:
                 await self._chain.run_attempt(self._deliver, first, first)
@@ -113,7 +115,7 @@ class BatchProcessor(Processor):
 
     # --- one attempt ---------------------------------------------------------------------------------------------
 
-    async def _deliver_noted(self, records: list[ConsumerRecord], span: Any) -> None:
+    async def _deliver_with_crash_guard(self, records: list[ConsumerRecord], span: Any) -> None:
         """Call the handler with a batch. If the partition's previous member died, first commit where this batch ends.
 
         The batch may kill this process, too. The next member then finds its last offset in the metadata of the commit,
@@ -130,10 +132,11 @@ class BatchProcessor(Processor):
     async def _deliver_all(self, records: list[ConsumerRecord], span: Any) -> None:
         """Call the handler with the records that can be decoded, and again with parts of them as long as needed.
 
-        Raises `NotDone` with the records that are left: those that wait for an outage, and those from an undecodable
-        one on that must stop the subscription. That one then begins the next batch, so all before it are committed.
+        Raises `NotDone` with the records that must run again: those that wait for an outage to end, and those that the
+        handler has not got. If an undecodable record must stop the subscription, the batch ends before it. It then
+        raises as the first of the next batch, so that all before it are committed.
         """
-        self._handler.check_threads()
+        self._handler.check_threads()  # raises if too many timed-out calls still run
         batch, undecoded_records = await self._decode_all(records, span)
         attempt = BatchAttempt(span)
         not_done = None
@@ -144,9 +147,9 @@ class BatchProcessor(Processor):
                 await self._handle_next_part(attempt)
         except NotDone as raised:
             not_done = raised
-        # Only now, so that they keep their order, and a batch that is cancelled meanwhile does not store them twice.
+        # Store the dead letters only now: so they keep their order, and a cancelled batch does not store them twice.
         if attempt.dead_letters:
-            await self._retry_all(sorted(attempt.dead_letters, key=lambda failure: failure.record.offset))
+            await self._retry_or_give_up_all(sorted(attempt.dead_letters, key=lambda failure: failure.record.offset))
         if not_done is not None:
             uncalled_records = itertools.chain(*attempt.parts.remaining)
             raise NotDone(not_done.failures, [*not_done.others, *uncalled_records, *undecoded_records])
@@ -177,10 +180,10 @@ class BatchProcessor(Processor):
         await self._confirm_session()
         self._restart_call_timer()
         batch, undecoded_records = await self._decode_all(records, attempt.span)
-        attempt.parts.repeat(undecoded_records)
+        attempt.parts.repeat(undecoded_records)  # they become the next part, whose first record raises its error
         if batch:
             fields = LogFields(describe_record, records[0], self._subscription.topic.name, self._subscription.group)
-            fields.after_set_ids = read_after_set_ids(records)
+            fields.after_set_ids = read_after_set_ids(records)  # a header that the handler's sends must pass on
             with fields:
                 await self._handle_part(batch, attempt)
 
@@ -211,24 +214,25 @@ class BatchProcessor(Processor):
         if failures:
             record_error(attempt.span, failures[0].error)
 
-        if call.not_done is None:
+        if call.not_done is None:  # no record waits for an outage to end
             if batch_error is None:
                 self._keep_successes(call, failures, attempt.parts)
             elif split_records:
                 log.info(SPLIT, self._handler.name, len(batch), format_reason(batch_error))
             return
-        if call.results is None:
+        if call.results is None:  # without `exactly_once`, the successful records are done
             self._count_handled(call.records, failures)
             raise call.not_done
         # With `exactly_once`, the successful records run again, too, so that all results are stored in their order.
-        passed_on_offsets = split_offsets | {failure.record.offset for failure in counted_failures}
-        repeated_records = [stored for stored, _ in batch if stored.offset not in passed_on_offsets]
+        split_or_failed_offsets = split_offsets | {failure.record.offset for failure in counted_failures}
+        repeated_records = [stored for stored, _ in batch if stored.offset not in split_or_failed_offsets]
         raise NotDone(call.not_done.failures, repeated_records)
 
     async def _call_handler(self, batch: list[Decoded]) -> EndedCall:
         """Call the handler once, catch its exception, and find out which records an outage may have failed."""
         group = self._subscription.group
         records = begin_records(batch, self._subscription.topic.name, group)
+        # With `exactly_once`, `results` collects what the handler sends, for the next transaction.
         results = None if self._buffer is None else BatchResults(self._sender, self._buffer, records)
         sender = results or self._sender
         context = BatchContext(records, group, sender.send, self._sender.app)
@@ -238,7 +242,7 @@ class BatchProcessor(Processor):
         call = self._outages.begin_call(self._handler)
         earlier_inbox_skips = self._counts.inbox_skipped
         try:
-            with fork_scope():  # an attempt has several calls if its batch is split
+            with fork_scope():  # a Sentry scope for each call, because a split batch has several
                 returned = await self._handler.run(values, context, results)
         except Exception as error:
             batch_error = error
@@ -246,6 +250,7 @@ class BatchProcessor(Processor):
             end_records(records)
             if results is not None:
                 results.close()
+        # The option `inbox` skips duplicates. A call that has skipped work does not show that an outage is over.
         has_skipped = self._counts.inbox_skipped != earlier_inbox_skips
         not_done = await self._outages.judge_batch(self._handler, records, call, batch_error, has_skipped=has_skipped)
         return EndedCall(records, results, returned, batch_error, not_done)
@@ -257,12 +262,12 @@ class BatchProcessor(Processor):
         failures, drop all results instead, and let the next call have the records that have not failed.
         """
         results = call.results
-        if results is not None:
+        if results is not None:  # with `exactly_once`
             if failures and results.has_sends_outside_blocks:
                 parts.repeat([record._stored for record in call.records if record.error is None])
                 return
             stored_records = [record._stored for record in call.records]
-            results.move_to_buffer(Source(stored_records, partial(self._fail_rejected, results)))
+            results.move_successes_to_buffer(Source(stored_records, partial(self._fail_rejected, results)))
         self._count_handled(call.records, failures)
 
     def _count_handled(self, records: Sequence[BatchRecord], failures: Sequence[FailedRecord]) -> None:
@@ -280,12 +285,13 @@ class BatchProcessor(Processor):
                 self._problems.forget(function, (origin.partition, origin.offset))
 
     def _choose_records_to_split(self, call: EndedCall, error: Exception) -> list[ConsumerRecord]:
-        """Return the records that the handler's `error` would make dead letters, although another may be its cause.
+        """Return the records that the handler's `error` would make dead letters, although they may not be its cause.
 
         The handler is then called with halves of them, to find those that fail.
         """
         # A timeout does not undo the work, which may go on in a thread or in the database. So further calls would do it
-        # a second time. Only a program that retries has accepted that, and none should hang in ever more threads.
+        # a second time. Only a record that was retried already may run again, and only while no timed-out call still
+        # runs, or ever more threads would hang.
         is_timeout = isinstance(error, TimeoutError)
         if len(call.records) == 1 or (is_timeout and self._chain.threads.late_call_count > 0):
             return []
@@ -351,7 +357,7 @@ class BatchProcessor(Processor):
         The buffer of `exactly_once` calls this during a transaction.
         """
         if failures := _collect_failures(results.withdraw(rejected), batch_error=None):
-            await self._retry_all(failures)
+            await self._retry_or_give_up_all(failures)
 
     # --- failures ------------------------------------------------------------------------------------------------
 
@@ -368,14 +374,15 @@ class BatchProcessor(Processor):
             else:
                 retries.append(failure)
         if retries:
-            await self._retry_all(retries)
+            await self._retry_or_give_up_all(retries)
 
-    async def _retry_all(self, failures: list[FailedRecord]) -> None:
+    async def _retry_or_give_up_all(self, failures: list[FailedRecord]) -> None:
         """Send each failed record to its retry or dead-letter topic. Raises the error of one that has neither."""
         subscription = self._subscription
         logged_counts = _count_shared_errors(failures)
 
         async def retry(failure: FailedRecord) -> None:
+            # Of the records that share an error, the first logs one line for all. The others, with 0, log none.
             logged_count = logged_counts.get(failure.record.offset, 0)
             with LogFields(describe_record, failure.record, subscription.topic.name, subscription.group):
                 await self._failed_attempts.retry_or_give_up(failure, logged_count=logged_count)
@@ -387,6 +394,7 @@ class BatchProcessor(Processor):
             for failure in failures:
                 if not subscription.options["retry"].again(failure.attempt, failure.error):
                     await retry(failure)
+        # Error trackers report an exception object only once, so each further record gets a copy of its error.
         first, *others = failures
         others = [failure._replace(error=_copy_error(failure.error)) for failure in others]
         await _send_concurrently(map(retry, [first, *others]))
@@ -424,6 +432,7 @@ def _copy_error(error: Exception) -> Exception:
         if str(duplicate) == str(error):
             for name in ("__traceback__", "__context__", "__cause__", "__suppress_context__"):
                 setattr(duplicate, name, getattr(error, name))
+            # Like the original, it is logged with its context variables, and its frames are freed after the attempt.
             release_after_attempt(duplicate, find_bound_variables(error))
             return duplicate
     return error

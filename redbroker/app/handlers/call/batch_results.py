@@ -85,10 +85,11 @@ class BatchResults(Results):
         else:
             block_results.add_status(store_status)
 
-    def move_to_buffer(self, source: Source) -> None:
-        """Give the buffer the results of the records that have not failed, and then those of the batch.
+    def move_successes_to_buffer(self, source: Source) -> None:
+        """Give the transaction's buffer the sends of the records that have not failed, then those outside of `with`.
 
-        They all go to the last record, so they are stored when the offset after the batch is committed.
+        They are all filed under the last record, so they are stored when the offset after the batch is committed.
+        `source` is what fails the records later, if the broker rejects one of these sends.
         """
         buffered = self._buffer.results_of(self._batch[-1].record)
         successful = [
@@ -110,7 +111,7 @@ class BatchResults(Results):
         batch_error = rejected.find_error(self.records) or next(iter(errors.values()), None)
         if self.has_sends_outside_blocks and batch_error is not None:
             errors = {record: errors.get(record, batch_error) for record in self._batch if record.error is None}
-            withdrawn.append(self)
+            withdrawn.append(self)  # this object has the sends outside of `with record:`
         for record, error in errors.items():
             record._fail_by_result(error)
             withdrawn.append(self.results_of(record))
@@ -126,7 +127,7 @@ class BatchResults(Results):
         return errors
 
     def _remove_from_buffer(self, withdrawn: list[Results]) -> None:
-        """Undo `move_to_buffer` for these results. They are found by identity, because two sends can be equal."""
+        """Take these results out of the transaction's buffer. They are found by identity: two sends can be equal."""
         withdrawn_ids: set[int] = set()
         for results in withdrawn:
             withdrawn_ids.update(map(id, results.records), map(id, results.jobs), map(id, results.statuses))

@@ -60,15 +60,16 @@ class RecordDecoder:
         Raises `NotDone` if an undecodable record must wait for its next attempt.
         """
         topic = self._subscription.topic
-        if isinstance(record.value, BrokenBatchError):
+        if isinstance(record.value, BrokenBatchError):  # it stands for a whole stored batch that is corrupt
             await self._handle_undecodable(record._replace(value=record.value.batch), record.value)
             return None
-        if record.topic != topic.name and self._subscription.is_other_group(parse_history(record).group):
+        is_retry = record.topic != topic.name
+        if is_retry and self._subscription.is_other_group(parse_history(record).group):  # groups may share its topic
             return None
         try:
             event_type, decoded = decode_with_type(self._subscription, record)
         except Exception as error:
-            if self._subscription.retries_undecodable:
+            if self._subscription.retries_undecodable:  # attempts are unlimited, so it waits for a fix of the code
                 await self._retry_undecodable(record, error)
             else:
                 await self._handle_undecodable(record, error)
@@ -99,14 +100,15 @@ class RecordDecoder:
         else:
             self._chain.counts.skipped += 1
             if ledger := self._ledgers.get(TopicPartition(record.topic, record.partition)):
-                ledger.note_undecodable()
+                ledger.note_undecodable()  # commits store the number of such records in their metadata
             name = self._failed_attempts.format_origin(record)
             exc_info = self._chain.tracebacks.share(error, name)
             log.error("%s cannot be decoded and is skipped: %s", name, error, exc_info=exc_info)
 
     def _skip_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
-        """Count an event whose type has no handler, and note it in the next commit, so that it can be resent later.
+        """Count and log an event whose type has no handler.
 
+        The partition's ledger puts the skip into the metadata of a commit, so that an operator can resend the event.
         `event_type` is a string if the record names a type that the topic does not declare.
         """
         subscription = self._subscription
@@ -120,7 +122,7 @@ class RecordDecoder:
             ledger.note_skip(record.offset, type_name)
         if len(self._logged_types) < LOGGED_TYPES_MAX:
             self._logged_types.add(type_name)
-        if type_name not in self._logged_types:
+        if type_name not in self._logged_types:  # too many other types are logged already
             return
         if is_retry:
             advice = self._advise_rerun(record)

@@ -109,7 +109,7 @@ class FailedAttempts:
             await self._give_up(failed)
             return None
         waiting = None
-        if self._retry.keep_order:
+        if self._retry.keep_order:  # it waits in memory, and holds up the later records of its key
             waiting = self._describe_wait(failed)
         else:
             await self._send_to_retry_topic(failed)
@@ -136,7 +136,7 @@ class FailedAttempts:
             hint=self._outages.format_hint(error, self._retry),
         )
         self._chain.counts.dead += 1
-        self._requested_records.note_sent_away(record, "dead")
+        self._requested_records.note_sent_away(record, "dead")  # for an operator who has asked to try or give it up
 
     def format_origin(self, record: ConsumerRecord) -> str:
         """Return the position of a record for log lines. In a retry topic, it is still that of the original record."""
@@ -162,7 +162,7 @@ class FailedAttempts:
         retried_record = RetriedRecord(*failed.record._replace(headers=headers))
         return Failure(
             retried_record,
-            FailureOutcome.COUNTS,
+            FailureOutcome.COUNTS,  # it has used an attempt, unlike a failure in an outage
             reason=format_reason(failed.error),
             attempts=failed.attempt,
             delay_s=self._retry.pause_s(failed.attempt),
@@ -176,7 +176,7 @@ class FailedAttempts:
         existing_topics = self._sender.engine.topics.all()
         topic = choose_retry_topic(subscription.topic.name, subscription.group, failed.attempt, existing_topics)
         await send_copy(self._choose_sender(record), topic, record, headers, self.format_origin(record))
-        self._requested_records.note_sent_away(record, "failed")
+        self._requested_records.note_sent_away(record, "failed")  # for an operator who has asked to try it now
 
     def _build_retry_headers(self, failed: FailedRecord) -> list[tuple[str, bytes | None]]:
         """Return the headers for the next attempt of a record. They have its origin, its error, and when it is due."""
@@ -184,7 +184,9 @@ class FailedAttempts:
         due_ms = self._sender.clock.now_ms() + round(self._retry.pause_s(attempt) * 1000)
         history = find_earlier_attempts(record, self._subscription.topic.name)
         headers = build_failure_headers(record, error, self._subscription.group, due_ms, history)
-        if self._outages.is_at_fault(record):  # so its next attempt counts, also if no other record comes by then
+        # Its error looks like an outage, but other records have succeeded meanwhile. The header remembers that, so its
+        # next failure uses an attempt, too, even if no other record runs by then.
+        if self._outages.is_at_fault(record):
             headers.append((AT_FAULT_HEADER, b"1"))
         return headers
 
@@ -197,22 +199,24 @@ class FailedAttempts:
 
         The dead letter of `record` is then stored long before its commit, and a crash may store it a second time.
         """
-        if self._buffer is not None:  # a dead letter is stored together with its commit
+        if self._buffer is not None:  # with `exactly_once`, a dead letter is stored together with its commit
             return None
         partition = TopicPartition(record.topic, record.partition)
+        # A record is "held" if the offset cannot pass it, and the metadata of a commit cannot list it as done either.
         if not self._done_notes.is_held(partition, record.offset):
             return None
         return self._executor.find_failed_before(record)
 
     def _note_problem(self, failed: FailedRecord, handler: Handler | None, *, has_next_attempt: bool) -> None:
-        """Note a failed attempt for the list of problems. If its handler is unknown, name all functions."""
+        """Add a failed attempt to the problems that operators see. If its handler is unknown, name all functions."""
         record, attempt, error = failed
         function = self._functions.format_names(self._functions.names if handler is None else [handler])
         origin = find_earlier_attempts(record, self._subscription.topic.name)
         position = (origin.partition, origin.offset)
         delay_s = self._retry.pause_s(attempt) if has_next_attempt else None
         self._problems.note(function, position, error, attempt=attempt, delay_s=delay_s)
-        if has_next_attempt and not self._retry.keep_order:  # otherwise it is listed as a waiting key
+        goes_to_retry_topic = has_next_attempt and not self._retry.keep_order
+        if goes_to_retry_topic:  # with `keep_order`, operators see it among the waiting keys instead
             self._problems.note_retry(function, position, error, self._retry, attempt)
 
     def _log_retry(self, failed: FailedRecord, record_count: int) -> None:

@@ -46,17 +46,23 @@ class HandlerFunctions:
 
 
 def _create_handler(function: Callable[..., Any], subscription: Subscription, chain: Chain) -> Handler:
-    """Return the `Handler` for a function. With an inbox, it sends the function's result itself."""
+    """Return the `Handler` for a function.
+
+    The option `inbox` wraps it in a database transaction that skips duplicates, and that sends its result to `to`.
+    """
     inbox = subscription.options["inbox"]
     if inbox is not None:
         function = inbox._wrap_handler(function, subscription.options["to"])
     handler = chain.create_handler(function, subscription.timeout_s, subscription.context_class)
-    handler.may_run_again = True
+    handler.may_run_again = True  # if it fails because Redis refuses a send, its record waits and uses no attempt
     return handler
 
 
 def decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tuple[Any, ConsumerRecord]:
-    """Return the type of event, which is `Any` outside of an `EventGroup`, and the record, decoded if it is handled.
+    """Return the type of event, and the decoded record.
+
+    The type is `Any`, except in an `EventGroup`, which has a function for each type that it handles. Its records of
+    other types may stay undecoded.
 
     `sys.exit()` or a `CancelledError` in a deserializer becomes a `DeserializationError`, so it fails only the record.
     """

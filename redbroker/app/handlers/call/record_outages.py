@@ -56,9 +56,13 @@ class RecordOutages:
             self._watch.note_success(handler, self._build_watch_key(record), call)
 
     async def judge(self, handler: Handler, record: ConsumerRecord, call: Call, error: Exception) -> Failure | None:
-        """Return how a failed record must wait, if an outage may be the cause. Return None if it uses an attempt."""
+        """Return how a failed record must wait, if an outage may be the cause. Return None if it uses an attempt.
+
+        A record that an operator has given up never waits.
+        """
         attempts = find_earlier_attempts(record, self._topic).attempts
-        # On a first attempt, this header is not ours: the sender has copied the headers of another record.
+        # The header says that its last attempt has failed while other records succeeded. On a first attempt, it is not
+        # ours: the sender has copied the headers of another record.
         was_at_fault = attempts > 0 and any(name == AT_FAULT_HEADER for name, _ in record.headers)
         outcome = await self._watch.judge(
             handler,
@@ -69,7 +73,9 @@ class RecordOutages:
             was_at_fault=was_at_fault,
             uses_database=self._uses_database,
         )
-        if outcome is FailureOutcome.COUNTS and self._is_trial(record):  # it may need the earlier record that waits
+        # A trial has passed an earlier record that waits, and may have failed for lack of it. So it uses no attempt,
+        # but waits as if a server were away.
+        if outcome is FailureOutcome.COUNTS and self._is_trial(record):
             outcome = FailureOutcome.AWAY
         if outcome is FailureOutcome.COUNTS or self._requested_records.is_given_up(record):
             return None
@@ -81,10 +87,11 @@ class RecordOutages:
         """Return the records of a batch that must run again without using an attempt; None if there are none.
 
         For each key, the first record that an outage may have failed waits. Later failed ones of that key follow it.
-        Also report to the watch which records have succeeded.
+        Also report which records have succeeded, which may show that an outage is over.
 
+        call         when the call has begun. It is `EARLY_CALL` if no outage was suspected then
         error        what the handler has raised, if it has
-        has_skipped  whether an inbox has skipped records during the call, so that a success proves nothing
+        has_skipped  whether an inbox has skipped duplicates during the call, so that a success proves nothing
         """
         has_failure = error is not None or any(record.error is not None for record in batch)
         if call is EARLY_CALL and not has_failure:  # the usual case: there is nothing to judge or to prove
@@ -102,11 +109,12 @@ class RecordOutages:
             own_error = error if is_alone and record.error is None else record.error
             if own_error is not None and key not in waiting:
                 if failure := await self.judge(handler, stored, call, own_error):
-                    waiting[key] = failure
-            elif own_error is not None or must_repeat_all:
+                    waiting[key] = failure  # otherwise it uses an attempt, which the caller deals with
+            elif own_error is not None or must_repeat_all:  # its key waits, or an outage may have failed the batch
                 repeated.append(stored)
             elif error is None and not has_skipped and key not in waiting:
-                # Handlers work in order, so this success came after the failures above. It counts as a later call.
+                # Handlers work in order, so this success came after the failures above. It counts as a later call,
+                # because only those show that the failed records are at fault themselves.
                 successful_call = self.begin_call(handler) if waiting else call
                 self.note_success(handler, stored, successful_call)
         return NotDone(list(waiting.values()), repeated) if waiting or repeated else None

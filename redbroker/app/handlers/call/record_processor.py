@@ -43,14 +43,16 @@ class RecordProcessor(Processor):
         """
         record = records[0]
         topic = self._subscription.topic
-        if self._key_guard.retry_keys or record.topic != topic.name:  # the check saves a call for most records
+        # A record from a retry topic must not run together with another record of its key. Mostly, no retry runs.
+        if self._key_guard.retry_keys or record.topic != topic.name:
             await self._key_guard.wait_for_keys(records)
         # Load schemas before the delivery is counted: an outage of the registry must not count against the record.
         if topic.has_schemas:
             await topic.load_schemas(records)
         partition = TopicPartition(record.topic, record.partition)
-        await self._result_sender.wait_if_overdue(partition)
+        await self._result_sender.wait_if_overdue(partition)  # do not run far ahead of results that are not stored
         await self._confirm_session()
+        # After the partition's previous member has died, deliveries count towards `delivery_limit` for a while.
         is_counted = self._commits.counts_delivery(partition, record.offset)
         deliver = self._deliver_counted if is_counted else self._deliver
         try:
@@ -62,7 +64,7 @@ class RecordProcessor(Processor):
     async def _deliver(self, record: ConsumerRecord, span: Any) -> None:
         """Decode a record, call its handler, and send the result to the topic `to`. If that fails, retry the record."""
         subscription = self._subscription
-        self._functions.first.check_threads()
+        self._functions.first.check_threads()  # raises if too many timed-out calls still run
         handler_and_record = await self._decoder.decode(record, span)
         if handler_and_record is None:  # it is done without a handler
             return
@@ -87,12 +89,13 @@ class RecordProcessor(Processor):
         except Exception as error:
             await self._fail_call(FailedRecord(record, context.attempt, error), handler, call, span)
             return
-        if result is SKIPPED:  # the inbox knows the event already, and has counted it
+        if result is SKIPPED:  # the option `inbox` has found it to be a duplicate, and has counted it
             return
         if self._counts.inbox_skipped == earlier_inbox_skips:  # skipped work does not show that an outage is over
             self._outages.note_success(handler, record, call)
 
-        # Send its result. The next handlers may start meanwhile, unless there is a transaction or a counted delivery.
+        # Send its result. The next handlers may start meanwhile, except with `exactly_once`, or while deliveries count
+        # towards `delivery_limit` because the partition's previous member has died.
         result_topic = subscription.options["to"]
         pending_result = None
         try:
@@ -106,6 +109,7 @@ class RecordProcessor(Processor):
                     await context.send(result_topic, result, key=decoded.key)
             if results is not None:
                 results.close()
+                # The broker may still reject a result in the transaction. `_fail_rejected` then fails the record.
                 results.keep_source(Source([record], partial(self._fail_rejected, record, context.attempt, results)))
         except Exception as error:
             self._discard_results(record)

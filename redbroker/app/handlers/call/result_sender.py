@@ -52,7 +52,7 @@ class ResultSender:
         self._newest: dict[TopicPartition, PendingResult] = {}
 
     async def wait_if_overdue(self, partition: TopicPartition) -> None:
-        """If a result of the subscription is overdue, wait until the results of this partition have ended."""
+        """If any result has been on its way for over `AHEAD_S`, wait until those of this partition have ended."""
         newest = self._newest.get(partition)
         if newest is not None and self._is_overdue():
             await newest.ended.wait()
@@ -60,12 +60,13 @@ class ResultSender:
     async def send(self, result: PendingResult, topic: str, value: Any, key: Any) -> None:
         """Send a result, and return when it is stored. Raises as `Sender.send` does. In each case, call `end` later.
 
-        The next handler starts meanwhile, unless that is turned off, or a result of another partition is overdue.
+        The next handler starts meanwhile, unless that is turned off, or a result of another partition is overdue: it
+        has been on its way for over `AHEAD_S`. If results of this partition are on their way then, wait for them first.
         """
         partition = result.partition
         await self.wait_if_overdue(partition)
         await self._confirm_session()
-        previous = self._newest.get(partition)
+        previous = self._newest.get(partition)  # the last result of this partition that is still on its way
         is_overdue_elsewhere = previous is None and self._is_overdue()
         if self._start_next_handler is None or is_overdue_elsewhere:
             await self._sender.send(topic, value, key=key)
@@ -90,7 +91,10 @@ class ResultSender:
         return asyncio.get_running_loop().time() - oldest.sent_s > AHEAD_S
 
     async def _send_ahead(self, previous: PendingResult | None, topic: str, value: Any, key: Any) -> None:
-        """Send a result, start the next handler, and wait for this result and the `previous` one of its partition."""
+        """Send a result, start the next handler, and wait for this result and the `previous` one of its partition.
+
+        So the records of a partition end in their order, also if this send fails.
+        """
         try:
             await self._sender.send(topic, value, key=key, on_accepted=self._start_next_handler)
         except Exception:

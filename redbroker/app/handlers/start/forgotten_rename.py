@@ -36,9 +36,11 @@ async def check_for_rename(engine: ClientEngine, subscription: Subscription, lab
     request = ReportRequest(group, options={"topic": topic, "service": label.service, "handler": label.handler})
     # The groups under which the same handler of the same service has read the topic.
     old_names = await load_names(engine, catalog.GROUP_NAMESAKES, load_namesakes, request)
-    old_names = [name for name in old_names if name not in subscription.other_groups]
-    if subscription.options["inbox"] is None:  # with an inbox, each event is for one process only
-        old_names = [name for name in old_names if not are_instances(name, group, host=socket.gethostname())]
+    old_names = [name for name in old_names if name not in subscription.other_groups]  # this app still uses those
+    # Names such as `cache-1` and `cache-2` give each process all events on purpose, and are no rename. That cannot be
+    # the purpose with the option `inbox`, which is there to handle each event only once.
+    if subscription.options["inbox"] is None:
+        old_names = [name for name in old_names if not are_per_process_names(name, group, host=socket.gethostname())]
     if old_names and subscription.formerly is not None:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
@@ -69,7 +71,7 @@ def is_generated(group: str, *, pid: int) -> bool:
     return has_pid or any(map(RANDOM_WORD.fullmatch, words))
 
 
-def are_instances(other: str, own: str, *, host: str) -> bool:
+def are_per_process_names(other: str, own: str, *, host: str) -> bool:
     """Return whether two names seem to be those of two processes: they differ in a number, or in the host."""
     short_host = host.partition(".")[0]
     prefix, found_host, _ = own.partition(short_host)

@@ -36,16 +36,20 @@ class FormerName:
             await self._wait_and_take_over()
             yield
         finally:
-            was_interrupted = self.waits_for is not None  # its last request may have reserved the name
+            # Let the old name read again. If the takeover was interrupted, its last request may have blocked that name.
+            was_interrupted = self.waits_for is not None
             if was_interrupted or self.reservation.was_taken:
                 await self.reservation.release()
 
     async def _wait_and_take_over(self) -> None:
-        """Repeat the takeover until it succeeds. Log that it waits: at once, and as a warning after `LONG_WAIT_S`."""
+        """Try to take over the offsets and retries of the group's old name, until that succeeds.
+
+        Until then, `waits_for` has the reason. It is logged at once, and as a warning after `LONG_WAIT_S`.
+        """
         takeover = self._takeover
         now_s = asyncio.get_running_loop().time
         warning_due_s = now_s() + LONG_WAIT_S
-        is_new_rename = not await takeover.is_stored()  # otherwise each start of the service would log it
+        is_new_rename = not await takeover.is_rename_stored()  # so that not each later start logs the success
         self.waits_for = await takeover.attempt(always_logs=is_new_rename)
         if self.waits_for is not None:
             log.info("%s waits: %s", takeover.name, self.waits_for)

@@ -53,14 +53,18 @@ class GroupStart:
 
     @contextlib.asynccontextmanager
     async def prepare(self) -> AsyncIterator[None]:
-        """Wait until the group may begin, and warn if its name seems wrong. It joins and leaves within the block."""
+        """Wait until the group may begin, and warn if its name seems wrong. It joins and leaves within the block.
+
+        With `formerly=`, it first takes over the work of its old name. That name is then reserved: it cannot read the
+        topic until the block ends.
+        """
         former_name = self._former_name
         async with contextlib.nullcontext() if former_name is None else former_name.hold():
             is_reserved = former_name is not None and former_name.reservation.is_held
             names = await self._repeat_until_answered(self._load_other_names)
             self._subscription.set_earlier_groups(names.earlier, is_former_reserved=is_reserved)
-            self._linked_names = names.linked
-            self._connection._bookkeeping.add(self._log_if_shared)
+            self._linked_names = names.linked  # their work is taken back later, as after the rollback of a rename
+            self._connection._bookkeeping.add(self._log_if_shared)  # it runs in the background
             await self._repeat_until_answered(self._check_if_new)
             yield
 
@@ -109,7 +113,10 @@ class GroupStart:
         )
 
     async def _repeat_until_answered[Answer](self, look_up: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Repeat a lookup after each retriable error. Without Redis, the group could not join anyway."""
+        """Repeat a lookup after each retriable error. Without Redis, the group could not join anyway.
+
+        Meanwhile, `_running_lookup` shows the health check that the join is due, and the last error.
+        """
 
         def should_repeat(error: KafkaError) -> bool:
             self._running_lookup = DueStep("join", partition=None, reason=error)
@@ -121,25 +128,31 @@ class GroupStart:
         return answer
 
     async def _load_other_names(self) -> OtherNames:
-        """Return the other names of the group, and log each newer name for whose stop it must wait.
+        """Return the earlier names of the group, and the linked ones: those whose work it takes back after a rollback.
 
         A name with which this app reads the topic, too, keeps its work, so it is not among the linked ones.
+        A linked name that is no earlier one is a newer one. Log that the group waits until that one has stopped.
         """
         subscription = self._subscription
         names = await load_other_names(self._engine, subscription.topic.name, subscription.group, subscription.formerly)
         linked_names = [name for name in names.linked if name not in subscription.other_groups]
-        for name in set(linked_names) - {HIDDEN_NAME, *names.earlier}:
+        for name in set(linked_names) - {HIDDEN_NAME, *names.earlier}:  # hidden: this login may not see the name
             log.info("Group %r was renamed to %r, and continues when that group has stopped.", subscription.group, name)
         return OtherNames(earlier=names.earlier, linked=linked_names)
 
     async def _check_if_new(self) -> None:
-        """Say what a group without offsets in the topic is about to do. Raises if its `formerly` is wrong."""
+        """If the group has no offsets in the topic, warn if it seems renamed, and log how many old records it handles.
+
+        Raises instead of the warning if it has `formerly`, which must then be the wrong name.
+        """
         subscription = self._subscription
         topic = subscription.topic.name
         config = self._consumer.config
-        # A group that begins at the end repeats nothing, and is often one of many with the same handler.
-        is_harmless = config.auto_offset_reset in ("latest", "none") and subscription.options["inbox"] is None
-        if is_harmless and subscription.formerly is None:
+        # A group that skips the old records repeats nothing, and is often one of many: each process has its own. That
+        # cannot be the purpose with the option `inbox`, which is there to handle each event only once.
+        skips_old_records = config.auto_offset_reset in ("latest", "none")
+        may_be_new_on_purpose = skips_old_records and subscription.options["inbox"] is None
+        if may_be_new_on_purpose and subscription.formerly is None:
             return
         if not await is_group_new(self._engine, topic, subscription.group):
             return

@@ -66,5 +66,6 @@ async def _count_offsets(engine: ClientEngine, topic: Topic, age_ms_max: int | N
         since_ms = max(0, now_ms - age_ms_max)
         matches = await engine.log.find_time([(topic, index, since_ms) for index in partitions], fail_fast=True)
         for index, match in enumerate(map(value_or_raise, matches)):
+            # A match begins with the offset of the first record since then. Without one, all records are too old.
             starts[index] = match[0] if match else all_bounds[index].high_watermark
     return sum(max(0, bounds.high_watermark - start) for bounds, start in zip(all_bounds, starts, strict=True))

@@ -40,14 +40,17 @@ async def log_orphaned_retries(engine: ClientEngine, subscriptions: Collection[t
     own_stems: set[str] = set()
     for source, group in subscriptions:
         own_stems.update(list_retry_stems(source, group))
+    # The subscribed topics that may have retry topics of other groups.
     sources = _find_sources({source for source, _ in subscriptions}, stems=topics_by_stem.keys() - own_stems)
     if not sources:  # the usual case, which needs no further request
         return
     renames = await engine.load_renames()
     for source, group in subscriptions:
-        for name in list_linked_names(renames, source, group):  # the group takes over their retries
+        # The group takes over the retries of the names that `formerly=` has linked to it.
+        for name in list_linked_names(renames, source, group):
             own_stems.update(list_retry_stems(source, name))
-    # A group of this service is empty until its members have joined. But it may no longer read one of its topics.
+    # The groups of this service are among these until their members have joined. The retry topics that they are about
+    # to read are in `own_stems`, so they are reported only for a topic that they no longer read.
     empty_groups = await engine.groups.list(states=["Empty"])
     own_groups = {group for _, group in subscriptions}
     for source in sources:

@@ -29,8 +29,11 @@ class OtherNames(NamedTuple):
 async def load_other_names(engine: ClientEngine, topic: str, group: str, formerly: str | None) -> OtherNames:
     """Return the other names of a group in a topic. Log a warning if `redbroker group rename` has renamed it.
 
-    Call this before the group is joined, because a member ends the rename of its group. Raises retriable
-    errors. After another one, only `formerly` is known.
+    `earlier` are those under which it has read the topic. `linked` are those that `formerly=` in another version of the
+    code has connected with it: it takes back their work, as after a rollback.
+
+    Call this before the group is joined, because a member that joins under an old name ends that rename. Raises
+    retriable errors. After any other error, it returns only `formerly`.
     """
     declared_names = [] if formerly is None else [formerly]
     try:
@@ -47,7 +50,8 @@ async def load_other_names(engine: ClientEngine, topic: str, group: str, formerl
         return OtherNames(earlier=declared_names, linked=[])
     topic_renames = [rename for rename in renames if rename["topic"] == topic]
     for rename in topic_renames:
-        was_renamed_by_command = rename["old"] == group and not rename.get("in_code")
+        was_renamed_by_command = rename["old"] == group and not rename.get("in_code")  # in code: by `formerly=`
+        # With the new name as its `formerly`, the group takes the work back on purpose.
         if was_renamed_by_command and rename["new"] not in (group, formerly):
             _warn_of_old_name(rename)
     stored_names = [rename["old"] for rename in topic_renames if rename["new"] == group]
@@ -60,7 +64,8 @@ async def load_other_names(engine: ClientEngine, topic: str, group: str, formerl
 def list_linked_names(renames: Iterable[Rename], topic: str, group: str) -> list[str]:
     """Return the names that `formerly=` has linked to a group in a topic. One may be `HIDDEN_NAME`.
 
-    A rollback first reverses the link, and then moves the retries. It may be interrupted, so both directions count.
+    A link is a stored rename with `in_code`. The rollback to the old code first reverses it, and then moves the waiting
+    retries back. That may be interrupted, so both directions count.
     """
     names = set()
     for rename in renames:

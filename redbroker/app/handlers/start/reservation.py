@@ -44,22 +44,22 @@ class Reservation:
         return self._renewal is not None and not self._renewal.done()
 
     async def take(self) -> bool:
-        """Take over the offsets of the old name, and keep it reserved from now on. Return False if it has no work.
+        """Take over the offsets of the group's old name, and keep that name from reading the topic from now on.
 
-        Raises NON_EMPTY_GROUP while that name still reads the topic.
+        Return False if it has no work to take over. Raises NON_EMPTY_GROUP while it still reads the topic.
         """
         if await self.renew() == NOT_RESERVED:
             return False
-        if not self.is_held:
+        if not self.is_held:  # no task renews the reservation yet, or that task has ended
             await self._stop_renewal()
             self._renewal = asyncio.create_task(self._renew_regularly())
         return True
 
     async def renew(self) -> int:
-        """Take over the offsets, and reserve the old name once. Return the member epoch of the placeholder.
+        """Take over the offsets of the group's old name, and keep that name from reading the topic for a while.
 
-        That is `NOT_RESERVED` if there is nothing to take over. Apache Kafka cannot reserve a name, so there this
-        raises if the old name has offsets in the topic.
+        A placeholder member in the old group does that. Return its epoch, or `NOT_RESERVED` if there is nothing to take
+        over. Apache Kafka cannot reserve a name, so there this raises if the old name has offsets in the topic.
         """
         old = self._succession.old
         try:
@@ -69,6 +69,7 @@ class Reservation:
                 raise KafkaError(error.code, f"formerly={old!r} lacks a permission. {error.message}") from None
             if error.code is not ErrorCode.UNSUPPORTED_VERSION or not self._connection.engine.is_remote:
                 raise
+        # The server does not know the request, so it is Apache Kafka.
         commits = await self._connection.engine.offsets.fetch(old)
         if any(partition.topic == self._succession.topic for partition in commits):
             raise KafkaError(
@@ -92,7 +93,11 @@ class Reservation:
                 await self._request(release=True)
 
     async def _request(self, *, release: bool) -> int:
-        """Run `take_over_group` or `release_group`: in this process on Redis, and otherwise in a worker."""
+        """Take over the offsets of the group's old name and keep it from reading, or with `release` let it read again.
+
+        Return the epoch of the placeholder member that blocks the old group, or `NOT_RESERVED` if there is none.
+        A process that is connected to Redis does this itself. Any other one asks a worker, over Kafka's protocol.
+        """
         succession = self._succession
         if not isinstance(self._cluster, OverRedis):
             response = await self._cluster.connection.ask(
@@ -112,7 +117,10 @@ class Reservation:
         return await take_over_group(self._cluster.engine, succession)
 
     async def _renew_regularly(self) -> None:
-        """Renew the reservation until it is no longer needed. Raises if it is lost."""
+        """Keep the group's old name from reading the topic, until that is no longer needed.
+
+        Raises if the reservation has expired and that name reads again, or after an error that is not retriable.
+        """
         while True:
             await asyncio.sleep(RENEW_S)
             try:

@@ -34,18 +34,19 @@ class Rollback:
     async def take_back(self, name: str) -> None:
         """Take over the retries and dead letters of the group `name`, or warn. Then wait until cancelled.
 
-        This begins only when this member reads the topic. Until then, the other group may run or start. From then on,
-        it waits for this one.
+        It is for a rollback: `formerly=` has renamed this group to `name`, and now the old code runs again. This begins
+        only when this member reads the topic, because only from then on the other group cannot start.
         """
         subscription = self._subscription
         await self._is_reading.wait()
         obstacle = await self._try_to_take_back(name)
+        # The warning says that this group was renamed to `name`, which does not fit one of its earlier names.
         if obstacle is not None and name not in subscription.earlier_groups:
             _warn_of_kept_retries(subscription.topic.name, subscription.group, name, obstacle)
         await asyncio.Event().wait()  # the subscription stops if one of its tasks ends
 
     async def _try_to_take_back(self, name: str) -> str | None:
-        """Take over the work of another name. Return None, or why that is not possible."""
+        """Take over the offsets and waiting retries of the group `name`. Return None, or why that is not possible."""
         if name == HIDDEN_NAME:
             return "this login may not see it"
         try:

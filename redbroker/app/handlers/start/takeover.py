@@ -64,20 +64,21 @@ class Takeover:
         """The last error of an attempt. That the old name still reads is no error, and sets this back to None."""
 
     async def attempt(self, *, always_logs: bool) -> str | None:
-        """Reserve the old name, and take over its offsets and retries. Return None, or why that is not possible yet.
+        """Keep the group's old name from reading the topic, and take over its offsets and waiting retries.
 
-        Raises an error that another attempt would have, too. A success is logged if retries were moved, or with
-        `always_logs`. In each case, the caller must release `reservation` later.
+        Return None if that is done, or else why it is not possible yet. Raises an error that another attempt would
+        have, too. A success is logged if retries were moved, or with `always_logs`. In each case, the caller must
+        release `reservation` later.
         """
         try:
-            if not await self.reservation.take():
+            if not await self.reservation.take():  # the old name has no work to take over
                 return None
             moved_count = await self._move_retries()
         except MoveLaterError:
             return "another process moves its waiting retries, or a transaction with some of them is still open"
         except KafkaError as error:
             if error.code is ErrorCode.NON_EMPTY_GROUP:
-                self.last_error = None
+                self.last_error = None  # this wait is normal in a deploy, so the health check shows no error
                 return (
                     f"its former name {self.old_name!r} still reads the topic. It begins when all processes with"
                     " that name have stopped. If they belong to another service, remove formerly"
@@ -94,10 +95,11 @@ class Takeover:
         return None
 
     async def run_once(self) -> bool:
-        """Take over the work of the old name, without keeping it reserved. Return False if it goes on reading.
+        """Take over the offsets and retries of the group's old name, and then let that name read the topic again.
 
-        Members that were killed look as if they read, so this waits for up to `LEAVE_S`. Raises a KafkaError if the
-        work is another service's, or if a permission is missing.
+        Return False if it does not stop reading. Members that were killed look as if they read, so this waits for up to
+        `LEAVE_S`. A wait for another reason, such as a retriable error, has no limit. Raises a KafkaError if the work
+        is another service's, or if a permission is missing.
         """
         waited_s = 0.0
         try:
@@ -113,7 +115,7 @@ class Takeover:
         finally:
             await self.reservation.release()
 
-    async def is_stored(self) -> bool:
+    async def is_rename_stored(self) -> bool:
         """Return whether an earlier process is known to have carried out this rename."""
         succession = self._succession
         try:
@@ -133,7 +135,7 @@ class Takeover:
             raise
 
     async def _move_retries(self) -> int:
-        """Move the waiting retries of the old name in this topic, and return their number."""
+        """Move the unread records of the old group's retry topics to those of the new group. Return their number."""
         cluster = self._cluster
         old = self._succession.old
         new = self._succession.new
@@ -147,7 +149,9 @@ class Takeover:
             topic = await find_topic(cluster, move.name)
             target = await ensure_target(cluster, topic, move)
             producer = Producer(self._connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
-            mover = RetryMover(self._make_closer(topic), producer, target, old=old, new=new, commit=self._commit)
+            mover = RetryMover(
+                self._make_closer(topic), producer, target, old=old, new=new, commit=self._commit_for_old_group
+            )
             moved_count += await mover.run()
         return moved_count
 
@@ -157,12 +161,16 @@ class Takeover:
             return RedisLetterCloser(self._cluster, topic)
         return PortLetterCloser(self._cluster, topic)
 
-    async def _commit(self, positions: Mapping[TopicPartition, GroupPosition]) -> None:
-        """Commit offsets of the old group as its placeholder: only a member can do that while it has members."""
+    async def _commit_for_old_group(self, positions: Mapping[TopicPartition, GroupPosition]) -> None:
+        """Commit offsets of the old group, in the name of the placeholder member that keeps that group from reading.
+
+        Only a member can commit while a group has members.
+        """
         commits = []
         for key, position in positions.items():
+            # The note says which records beyond the offset are done. A long one is stored apart, and only named here.
             note = await store_note(self._cluster, self._succession.old, key, position, room=METADATA_MIN)
             commits.append(Commit(*key, position.offset, metadata=note))
-        epoch = await self.reservation.renew()
+        epoch = await self.reservation.renew()  # the placeholder's current member epoch
         member_id = self._succession.member_id
         await self._connection.engine.offsets.commit(self._succession.old, commits, member_id=member_id, epoch=epoch)
