@@ -22,21 +22,27 @@ ANY_SET = "*"
 
 
 def find_after_set_ids() -> str:
-    """Return the joined ids of the last sets whose final job is the caller or has led to it, or an empty string."""
+    """Return the value of the header `rb-after-set` that the running handler or job passes on, or an empty string.
+
+    It has the joined ids of the last job sets whose final job is the caller, or has led to it.
+    """
     call = CURRENT_CALL.get()
-    if call is not None and call.is_in_child:
+    if call is not None and call.is_in_child:  # a child process reads the record from its call
         return read_after_set_ids([call.context.record])
-    fields = get_current_fields()
+    fields = get_current_fields()  # the log fields know the record that is being handled
     if fields is None or fields.describe is not describe_record:
         return ""
     record = fields.arguments[0]
-    if fields.after_set_ids or not record.headers:
+    if fields.after_set_ids or not record.headers:  # only a batch has `after_set_ids`, from all its records
         return fields.after_set_ids
     return read_after_set_ids([record])
 
 
 def read_after_set_ids(records: Iterable[ConsumerRecord]) -> str:
-    """Return the joined ids of the last sets that the records come from, `ANY_SET`, or an empty string."""
+    """Return the joined ids of the last job sets in the header `rb-after-set` of the records, or an empty string.
+
+    If the headers differ, return `ANY_SET`, which stands for all sets: their ids could be too many for a header.
+    """
     headers = {value for record in records for name, value in record.headers if name == AFTER_SET_HEADER and value}
     if not headers:
         return ""
@@ -48,9 +54,10 @@ def read_after_set_ids(records: Iterable[ConsumerRecord]) -> str:
 
 
 def add_after_set_header(headers: Any) -> Any:
-    """Add the header `rb-after-set`, if a set's final job has caused this send, and return all headers.
+    """Add the header `rb-after-set`, if the final job of a job set has caused this send, and return all headers.
 
-    The producer rejects wrong ones later.
+    A set that this work opens then does not wait for that final job, which may be waiting for it. Malformed headers
+    pass, because the producer rejects them later.
     """
     set_ids = find_after_set_ids()
     if not set_ids:

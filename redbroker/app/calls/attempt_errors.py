@@ -15,7 +15,10 @@ AttemptErrors = dict[int, tuple[BaseException, BoundVariables | None]]
 
 
 def release_after_attempt(error: BaseException, variables: BoundVariables | None = None) -> None:
-    """Note an error, so that its frames are freed when the current attempt ends. It is logged with `variables`."""
+    """Keep an error until the current attempt ends, which frees its frames. Outside of an attempt, do nothing.
+
+    `variables` are the context variables with which it is logged. With None, those of an earlier call stay.
+    """
     fields = CURRENT.get()
     if fields is None or fields.errors is None:
         return

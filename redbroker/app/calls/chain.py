@@ -114,12 +114,13 @@ class Chain:
             or api.get_context()
             or api.has_provider()
         )
+        # `release_after_attempt` adds the errors of the user's function, whose frames are freed at the end.
         errors: AttemptErrors = {}
         fields = LogFields(describe_record, record, self._topic, self._group, job_attempt)
         if batch:
             fields.after_set_ids = read_after_set_ids(batch)
         fields.begin(errors)
-        is_collected = False
+        is_garbage_collected = False
         sentry_scope = None  # entered without `with`, which would slow down programs without Sentry
         try:
             if SENTRY_MODULE in sys.modules:
@@ -133,13 +134,13 @@ class Chain:
         except asyncio.CancelledError:
             self.counts.interrupted += 1
             raise
-        except GeneratorExit:
-            is_collected = True
+        except GeneratorExit:  # the event loop was closed, and Python discards this coroutine
+            is_garbage_collected = True
             raise
         except Exception as error:
-            if id(error) in errors:
+            if id(error) in errors:  # it stops the runner and is yet to be logged, so keep its variables and frames
                 carry_beyond_attempt(error)
-                errors.clear()  # it stops the runner, and is yet to be logged
+                errors.clear()
             raise
         finally:
             while errors:
@@ -148,7 +149,7 @@ class Chain:
                     release_frames(ended_error)
             if sentry_scope is not None:
                 sentry_scope.__exit__(None, None, None)
-            fields.end(is_collected)
+            fields.end(is_garbage_collected)
 
     def create_handler(
         self,

@@ -23,6 +23,7 @@ class DatabaseError:
     @property
     def needs_probe(self) -> bool:
         """Whether a driver has failed, unless the server has only rejected a value: then it serves."""
+        # SQLSTATE 22 is an invalid value, and 23 a violated constraint.
         is_about_data = all(state.startswith(("22", "23", "SQLITE_CONSTRAINT")) for state in self._states)
         return bool(self._causes) and (not (self._states and is_about_data) or self.has_lost_connection)
 
@@ -73,7 +74,7 @@ def _is_lost_connection(error: BaseException) -> bool:
     if _is_invalidated(error) or isinstance(error, OSError) or "connect" in _list_driver_functions(error):
         return True
     if state := get_state(error):
-        return state.startswith(("08", "57P"))
+        return state.startswith(("08", "57P"))  # a connection error, or the server has ended the session
     # Without a state, the error does not come from a server.
     is_operational = any(base.__name__ == "OperationalError" for base in type(error).__mro__)
     return is_operational and _get_package(error) in POSTGRESQL_DRIVERS

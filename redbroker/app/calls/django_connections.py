@@ -75,7 +75,7 @@ class SharedConnections:
 
         async def close_old() -> None:
             nonlocal seen_count
-            if self._ended_count != seen_count and not self._running_count:
+            if self._ended_count != seen_count and not self._running_count:  # calls have ended since, and none runs
                 seen_count = self._ended_count
                 await self._close_unless_used(_close_old)
 

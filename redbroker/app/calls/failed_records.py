@@ -72,8 +72,9 @@ async def send_to_dlq(
     else:  # it waits for a transaction, so it has no offset yet
         command = format_command("dlq list", dead_letter.topic)
     cause = format_error(error) + format_error_location(error)
+    # `share` returns the error itself, unless an equal one was logged lately: then it refers to that line.
     exc_info = tracebacks.share(error, name)
-    if exc_info is error:  # equal failures share the hint, like the traceback
+    if exc_info is error:  # like the traceback, the hint is only in the first line
         cause += hint
     ErrorLog(log, error).error(
         "%s is now a dead letter of the group %r (`%s`): %s", name, group, command, cause, exc_info=exc_info

@@ -32,13 +32,16 @@ FAILS_AGAIN = "Fix its error. The next attempts follow by themselves."
 
 
 def is_failure(error: BaseException) -> bool:
-    """Return whether an attempt that has ended with this error counts as a failure on the list of problems."""
+    """Return whether an error counts as a failure on the list of problems. A job's `TryAgain` does not."""
     return not getattr(type(error), "_is_planned", False)
 
 
 @dataclass(slots=True)
 class _FailedWork:
-    """A record or job. The counts are the successes before its first failure: of its function, and of all."""
+    """A record or job that has first failed at `since_s`, and is remembered until `ends_s`.
+
+    The counts are the successes before that failure: of its function, and of all.
+    """
 
     since_s: float
     own_success_count: int
@@ -64,15 +67,19 @@ class Failures:
         self.troubles = troubles
         self._now_s = now_s
         self._functions: dict[str, _Function] = {}
-        self._retried: dict[Hashable, float] = {}  # the work that has a trouble, and when that ends by itself
+        self._listed_until_s: dict[Hashable, float] = {}  # for the work that is on the list of problems
         self.success_counts = defaultdict[str, int](int)
         """By function. The caller adds to it, and if `has_any`, also calls `forget`."""
         self.has_any = False
 
     def note(self, function: str, work: Hashable, error: BaseException, *, attempt: int, delay_s: float | None) -> None:
-        """Note that an attempt has failed. The next one follows after `delay_s`; None means that there is none."""
+        """Count a record or job whose attempt has failed, for the share of its function's work that fails.
+
+        The next attempt follows after `delay_s`. None means that there is none, so the work leaves the list of
+        problems, but still counts. A planned error, such as `TryAgain`, is no failure, and clears earlier ones.
+        """
         if delay_s is None or not is_failure(error):
-            self._end_trouble(function, work)
+            self._remove_from_problems(function, work)
         if not is_failure(error):
             self.forget(function, work)
             return
@@ -80,7 +87,8 @@ class Failures:
         self.has_any = True
         state = self._functions.setdefault(function, _Function())
         if work not in state.failed:
-            if attempt > 1:  # when the good work is done, only retries are left. That does not make them all of it
+            # Only a first attempt adds work. When the good work is done, retries alone would look as if all failed.
+            if attempt > 1:
                 return
             state.failed[work] = _FailedWork(now_s, self.success_counts[function], sum(self.success_counts.values()))
         failed = state.failed[work]
@@ -89,7 +97,7 @@ class Failures:
         if len(state.failed) > FAILURES_MAX:
             del state.failed[next(iter(state.failed))]
         state.last_s = now_s
-        self._check_share(function, state)
+        self._update_most_since(function, state)
 
     def note_retry(
         self,
@@ -102,15 +110,19 @@ class Failures:
         line: Line | None = None,
         duration_s: float = 0.0,
     ) -> None:
-        """List work that keeps failing, and waits in Redis for its next attempt. The last one took `duration_s`."""
+        """Put a record or job that waits in Redis for a retry on the operators' list of problems, if it keeps failing.
+
+        `duration_s` is that of its last attempt, and `line` is logged for it. The entry ends by itself when the next
+        attempt is overdue, because another process has then probably made that attempt.
+        """
         spent_s = attempt * duration_s
         keeps_failing = attempt >= REPORTED_ATTEMPT or (attempt > 1 and spent_s >= REPORTED_S)
         if not (keeps_failing and is_failure(error)):
             return
         ends_in_s = retry.pause_s(attempt) + duration_s + LATE_ATTEMPT_S
-        self._retried[work] = self._now_s() + ends_in_s
-        if len(self._retried) > TROUBLES_MAX:
-            del self._retried[next(iter(self._retried))]
+        self._listed_until_s[work] = self._now_s() + ends_in_s
+        if len(self._listed_until_s) > TROUBLES_MAX:
+            del self._listed_until_s[next(iter(self._listed_until_s))]
         self.troubles.note(
             self._build_key(function, work),
             "failing",
@@ -125,27 +137,31 @@ class Failures:
 
     def forget(self, function: str, work: Hashable) -> None:
         """Note that work has succeeded."""
-        self._end_trouble(function, work)
+        self._remove_from_problems(function, work)
         if function in self._functions:
             self._functions[function].failed.pop(work, None)
 
     def drop_old(self) -> None:
-        """Forget the failures that no longer say anything."""
+        """Forget the failed work whose time is up, and that older than `RECENT_S`, except the newest `FAILURES_MIN`."""
         now_s = self._now_s()
-        self._retried = {work: ends_s for work, ends_s in self._retried.items() if ends_s > now_s}
+        self._listed_until_s = {work: ends_s for work, ends_s in self._listed_until_s.items() if ends_s > now_s}
         for function, state in list(self._functions.items()):
             state.failed = {work: failed for work, failed in state.failed.items() if failed.ends_s > now_s}
             for work, failed in list(state.failed.items())[:-FAILURES_MIN]:
                 if now_s - failed.since_s > RECENT_S:
                     del state.failed[work]
             if state.failed:
-                self._check_share(function, state)
+                self._update_most_since(function, state)
             else:
                 del self._functions[function]
-        self.has_any = bool(self._functions or self._retried)
+        self.has_any = bool(self._functions or self._listed_until_s)
 
     def list_shares(self) -> list[FailureShare]:
-        """Return a row for each function with failed work."""
+        """Return a row for each function with failed work: its failures and successes since its oldest failure.
+
+        `others` counts the successes of the other functions in that time, and `most_s` is for how long most of its work
+        has failed.
+        """
         shares = []
         for function, state in self._functions.items():
             if not state.failed:
@@ -167,8 +183,8 @@ class Failures:
             shares.append(share)
         return shares
 
-    def _check_share(self, function: str, state: _Function) -> None:
-        """Note whether most work of a function fails."""
+    def _update_most_since(self, function: str, state: _Function) -> None:
+        """Set `most_since_s` when most work of a function begins to fail, and clear it when that ends."""
         oldest = next(iter(state.failed.values()))
         total = len(state.failed) + self.success_counts[function] - oldest.own_success_count
         if len(state.failed) < MOST_SHARE * total:
@@ -176,8 +192,8 @@ class Failures:
         elif state.most_since_s is None:
             state.most_since_s = state.last_s
 
-    def _end_trouble(self, function: str, work: Hashable) -> None:
-        if self._retried.pop(work, None) is not None:
+    def _remove_from_problems(self, function: str, work: Hashable) -> None:
+        if self._listed_until_s.pop(work, None) is not None:
             self.troubles.end(self._build_key(function, work))
 
     def _build_key(self, function: str, work: Hashable) -> TroubleKey:

@@ -195,12 +195,13 @@ class Handler:
                 await call.finish()
                 return result
         except BaseException as error:
+            # Keep the context variables for the error's log line, and have its frames freed after the attempt.
             note_failure_context()
             release_after_attempt(error, call.failure_variables)
-            if call.limit and call.limit.expired() and self.timeout_fix:
+            if call.limit and call.limit.expired() and self.timeout_fix:  # warn if it still runs in its thread
                 self._threads.timed_out_calls.note_timeout(call, self.name, self.timeout_fix)
             if isinstance(error, TimeoutError) and call.limit and call.limit.expired():
-                raise _note_replacement(call, self._build_timeout_error(error.__context__)) from None
+                raise _track_replacement_error(call, self._build_timeout_error(error.__context__)) from None
             if isinstance(error, Exception | KeyboardInterrupt):
                 raise
             if isinstance(error, GeneratorExit):
@@ -210,7 +211,9 @@ class Handler:
             if isinstance(error, asyncio.CancelledError) and is_task_cancelling() and self._is_cancelled():
                 raise  # the app has cancelled the task
             uncancel_task()  # the function may have cancelled its own task, which must still store the failure
-            raise _note_replacement(call, to_ordinary_exception(error).with_traceback(error.__traceback__)) from error
+            raise _track_replacement_error(
+                call, to_ordinary_exception(error).with_traceback(error.__traceback__)
+            ) from error
         finally:
             call.discard()
             CURRENT_CALL.reset(token)
@@ -242,14 +245,14 @@ class Handler:
         args, kwargs = self._bind(value, context)
         if self.is_async and uses_django():
             return await self._call_async_with_django(args, kwargs)
-        if START_PERMIT.get() is not None:  # this saves a coroutine for each call without limits
+        if START_PERMIT.get() is not None:  # only under a rate limit; the check saves other calls a coroutine
             await wait_for_fresh_permit()
         if self.is_async:
             result = await self._function(*args, **kwargs)
             return await self._finish_returned_work(result) if type(result) in UNSTARTED_TYPES else result
         # A synchronous decorator can return the coroutine of an async function, which the event loop must await.
         function_and_args: tuple[Any, ...] = call_with_connections, self._call_sync, args, kwargs, context
-        if self._timeout_s:
+        if self._timeout_s:  # track the call, to report it if its thread still runs after the limit
             function_and_args = self._threads.timed_out_calls.run, CURRENT_CALL.get(), *function_and_args
         if self._sync_hooks:
             # The hooks must also surround that coroutine, so their thread waits while the event loop runs it.
@@ -270,9 +273,9 @@ class Handler:
     async def _await_in_loop(self, result: Any) -> Any:
         """Await what a synchronous wrapper of an async function has returned. Meanwhile, the call can be cancelled."""
         task = asyncio.current_task()
-        self._awaiting_tasks.add(task)
+        self._awaiting_tasks.add(task)  # for `can_stop`
         try:
-            await SHARED_CONNECTIONS.begin_call()
+            await SHARED_CONNECTIONS.begin_call()  # keeps Django's connections open meanwhile
             try:
                 return await self._await_in_time_limit(self._await_result(result))
             finally:
@@ -416,14 +419,17 @@ class Handler:
         return value, context
 
 
-def _note_replacement(call: HandlerCall, replacement: Exception) -> Exception:
-    """Note the error that a call raises instead of its original one, and return it."""
+def _track_replacement_error(call: HandlerCall, replacement: Exception) -> Exception:
+    """Return the error that a call raises instead of its original one. It is logged and freed like the original."""
     release_after_attempt(replacement, call.failure_variables)
     return replacement
 
 
 async def wait_for_fresh_permit() -> None:
-    """Renew the permit of the current call if it is spent. The wait does not count for the time limit of the call."""
+    """Wait for a new permit of the rate limit, if that of the current call has become too old to start with.
+
+    The wait does not count for the time limit of the call.
+    """
     permit = START_PERMIT.get()
     if permit is None:
         return

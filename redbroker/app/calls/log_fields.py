@@ -62,13 +62,13 @@ class LogFields:
         self.errors = errors
         self._token = CURRENT.set(self)
 
-    def end(self, is_collected: bool) -> None:
+    def end(self, is_garbage_collected: bool) -> None:
         """Restore the earlier fields, unless Python garbage collects the coroutine of a closed event loop.
 
         That can happen in another context, where `reset` would raise.
         """
         self.has_ended = True
-        if not is_collected:
+        if not is_garbage_collected:
             CURRENT.reset(self._token)
 
     def __enter__(self) -> None:
@@ -76,7 +76,7 @@ class LogFields:
         self.begin(None if outer is None else outer.errors)
 
     def __exit__(self, error_type: object, error: object, trace: object) -> None:
-        self.end(is_collected=error_type is GeneratorExit)
+        self.end(is_garbage_collected=error_type is GeneratorExit)
 
 
 CURRENT: ContextVar[LogFields | None] = ContextVar("redbroker_log_fields", default=None)

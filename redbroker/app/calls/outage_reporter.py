@@ -50,7 +50,10 @@ class OutageReporter:
         await repeat_after(f"The report of outages of group {self._group!r}", self._report, self._changed.wait)
 
     async def _report(self) -> None:
-        """Store the report. During an outage, then wait until the next one is due."""
+        """Store the member's outages in Redis for operators. While there are any, schedule the next report.
+
+        The sleep limits the rate. `wake` makes `run` call this again: after a change, or before the report expires.
+        """
         self._changed.clear()
         outages = [outage._replace(reason=hide_secrets(outage.reason)) for outage in self._list_outages()]
         await self._store(outages)

@@ -108,8 +108,8 @@ class OutageWatch:
         self._on_due = on_due
         self._rules: defaultdict[Hashable, FaultRule] = defaultdict(FaultRule)
         self._outages: dict[Hashable, Outage] = {}  # by function, or `PROBED`
-        self._excused: defaultdict[Hashable, set[Hashable]] = defaultdict(set)  # the keys that wait for each of these
-        self._interruptions = Counter[Hashable]()
+        self._waiting_keys: defaultdict[Hashable, set[Hashable]] = defaultdict(set)  # for each outage
+        self._interruptions = Counter[Hashable]()  # lost connections in a row, while the database serves
         self.failed_keys: dict[Hashable, Hashable] = {}
         """The keys that `forget` must be called for, each with its function, or `PROBED`."""
         self.count = 0
@@ -120,16 +120,20 @@ class OutageWatch:
         return self._rules[function].begin_call() if self.failed_keys else EARLY_CALL
 
     def note_success(self, function: Hashable, key: Hashable, call: Call) -> None:
-        """Note that a call has done work, and forget its key. Leave out the calls that an inbox has skipped."""
-        if call is EARLY_CALL:
+        """Note that a call has done work of `key`, and pass the failed keys that should now run again to `on_due`.
+
+        An outage ends only if this key has waited for it: its function's, or that of Redis or a database (`PROBED`).
+        Leave out the calls that an inbox has skipped.
+        """
+        if call is EARLY_CALL:  # it began while no key had failed, so it proves nothing
             return
         due_keys = self._rules[function].succeed(key, call)
-        if key in self._excused[function]:
-            self._end(function, "the outage has ended after %.1f s.")
-        elif outage := self._outages.get(function):  # other work may need another server, or none
-            outage.is_disproved |= bool(due_keys)
-        if key in self._excused[PROBED]:
-            self._end(PROBED, "the outage has ended after %.1f s.")
+        if key in self._waiting_keys[function]:
+            self._end_outage(function, "the outage has ended after %.1f s.")
+        elif outage := self._outages.get(function):  # it goes on: other work may need another server, or none
+            outage.is_disproved |= bool(due_keys)  # operators then see that other calls succeed
+        if key in self._waiting_keys[PROBED]:
+            self._end_outage(PROBED, "the outage has ended after %.1f s.")
         self.forget(key)
         if due_keys:
             self._on_due(due_keys)
@@ -146,7 +150,7 @@ class OutageWatch:
         uses_database: bool = False,
         work: Hashable = None,
     ) -> FailureOutcome:
-        """Return what becomes of work whose call has failed.
+        """Return whether work whose call has failed uses an attempt (`COUNTS`), or waits for an outage to end.
 
         was_at_fault   whether `is_at_fault` was true after an earlier attempt of this work
         uses_database  whether each call needs the database of an inbox
@@ -154,22 +158,24 @@ class OutageWatch:
         """
         work = key if work is None else work
         finding = await self._probes.examine(error, uses_database=uses_database)
-        if finding is Finding.AWAY:
-            self._move(work, PROBED)
+        if finding is Finding.AWAY:  # Redis or a database cannot serve. `PROBED` stands for that outage
+            self._set_wait_cause(work, PROBED)
             self._interruptions.pop(work, None)
-            self._excuse(PROBED, work, error)
+            self._start_waiting(PROBED, work, error)
             self._outages[PROBED].functions[function] = None
             return FailureOutcome.AWAY
-        if finding is Finding.AS_LISTED or retry._lists_as_outage(error):
-            self._move(key, function)
+        # No probe can confirm such an outage. `fail` decides from other calls whether the key itself is at fault.
+        if finding is Finding.OVER_LIMIT or retry._lists_as_outage(error):
+            self._set_wait_cause(key, function)
             if self._rules[function].fail(key, call, was_at_fault=was_at_fault):
-                self._stop_excusing(function, key)
+                self._stop_waiting(function, key)
                 return FailureOutcome.COUNTS
-            self._excuse(function, key, error)
+            self._start_waiting(function, key, error)
             self._outages[function].functions[function] = None
             return FailureOutcome.SUSPECT
+        # The connection was lost, but the database serves. Only a few repeats are free: the work may be the cause.
         if finding is Finding.INTERRUPTED and self._interruptions[work] < INTERRUPTIONS_MAX:
-            self._move(work, PROBED)
+            self._set_wait_cause(work, PROBED)
             self._interruptions[work] += 1
             return FailureOutcome.AWAY
         self.forget(key)
@@ -191,7 +197,7 @@ class OutageWatch:
         if key in self.failed_keys:
             function = self.failed_keys[key]
             self._rules[function].note_absent(key)
-            self._stop_excusing(function, key)
+            self._stop_waiting(function, key)
 
     def is_answered(self, key: Hashable) -> bool:
         """Return whether `on_due` has named a suspect since its last failure."""
@@ -204,13 +210,13 @@ class OutageWatch:
     def is_at_fault(self, key: Hashable) -> bool:
         """Return whether the last failure of a key has counted, although its error is one of an outage."""
         function = self.failed_keys.get(key, PROBED)
-        return function is not PROBED and key not in self._excused[function]
+        return function is not PROBED and key not in self._waiting_keys[function]
 
     async def can_serve(self) -> bool:
         """Return whether the work whose outcome was `AWAY` can run again."""
         if await self._probes.can_serve():
             return True
-        self._log(PROBED)
+        self._report_outage(PROBED)
         return False
 
     def is_accused(self, function: Hashable, key: Hashable) -> bool:
@@ -227,7 +233,7 @@ class OutageWatch:
             function = self.failed_keys.pop(key)
             self._interruptions.pop(key, None)
             self._rules[function].forget(key)
-            self._stop_excusing(function, key)
+            self._stop_waiting(function, key)
 
     def format_hint(self, error: BaseException, retry: Retry | None) -> str:
         """Return how work could have waited for this error, or "" if that needs no option or would not help."""
@@ -249,7 +255,7 @@ class OutageWatch:
                 name_functions(outage.functions),
                 outage.since_ms,
                 outage.reason,
-                is_one_key=function is not PROBED and len(self._excused[function]) == 1,
+                is_one_key=function is not PROBED and len(self._waiting_keys[function]) == 1,
                 others_succeed=outage.is_disproved,
             )
             reports.append(report)
@@ -263,16 +269,16 @@ class OutageWatch:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _move(self, key: Hashable, function: Hashable) -> None:
+    def _set_wait_cause(self, key: Hashable, function: Hashable) -> None:
         """Note what a key waits for. That can change from one call to the next."""
         if self.failed_keys.get(key) != function:
             self.forget(key)
             self.failed_keys[key] = function
 
-    def _excuse(self, function: Hashable, key: Hashable, error: BaseException) -> None:
-        """Note that a key waits, and begin an outage unless there is one."""
-        is_new_key = key not in self._excused[function]
-        self._excused[function].add(key)
+    def _start_waiting(self, function: Hashable, key: Hashable, error: BaseException) -> None:
+        """Note that a key waits without using attempts, and begin an outage of `function` unless there is one."""
+        is_new_key = key not in self._waiting_keys[function]
+        self._waiting_keys[function].add(key)
         if not self._outages:
             self.count += 1
         if function not in self._outages:
@@ -281,17 +287,17 @@ class OutageWatch:
         outage = self._outages[function]
         outage.reason = format_reason(error)
         if is_new_key:
-            outage.is_disproved = False
-        self._log(function)
+            outage.is_disproved = False  # a further key fails, so the successes of others are outdated
+        self._report_outage(function)
 
-    def _stop_excusing(self, function: Hashable, key: Hashable) -> None:
-        """Note that a key waits no more. Without any, no call shows whether the outage goes on."""
-        self._excused[function].discard(key)
-        if not self._excused[function]:
-            self._end(function, "this process no longer waits for the outage, after %.1f s.")
+    def _stop_waiting(self, function: Hashable, key: Hashable) -> None:
+        """Note that a key waits no more. After the last one, end the outage: no call would show whether it goes on."""
+        self._waiting_keys[function].discard(key)
+        if not self._waiting_keys[function]:
+            self._end_outage(function, "this process no longer waits for the outage, after %.1f s.")
 
-    def _log(self, function: Hashable) -> None:
-        """Log that an outage has begun, or every `REMINDER_S` that it goes on."""
+    def _report_outage(self, function: Hashable) -> None:
+        """Put an outage on the operators' list of problems. That logs its beginning, and every `REMINDER_S` again."""
         outage = self._outages.get(function)
         if outage is None:
             return
@@ -304,7 +310,7 @@ class OutageWatch:
             Line(log, logging.WARNING, beginning, self._name, outage.reason),
             reason=outage.reason,
             remedy="The work continues when the outage ends.",
-            count=len(self._excused[function]),
+            count=len(self._waiting_keys[function]),
             reminder=Line(log, logging.WARNING, reminder, self._name, seconds, outage.reason),
             remind_s=REMINDER_S,
             quiet_s=0.0 if function is PROBED else QUIET_S,
@@ -313,7 +319,7 @@ class OutageWatch:
     def _build_key(self, function: Hashable) -> TroubleKey:
         return TroubleKey(self._owner, "outage", function)
 
-    def _end(self, function: Hashable, message: str) -> None:
+    def _end_outage(self, function: Hashable, message: str) -> None:
         """End an outage, if there is one. If its beginning was logged, log `message` with its duration."""
         outage = self._outages.pop(function, None)
         if outage is None:

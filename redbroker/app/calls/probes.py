@@ -14,7 +14,7 @@ class Finding(Enum):
 
     AWAY = auto()
     """Redis or a database cannot serve, or could not during the call. The work waits until `Probes.can_serve`."""
-    AS_LISTED = auto()
+    OVER_LIMIT = auto()
     """The error counts as if `Retry.outage_on` listed it: a time limit of a statement or a lock."""
     INTERRUPTED = auto()
     """The call has lost its connection, but the probe succeeds: a stale one, a short outage, or the work breaks it."""
@@ -53,24 +53,28 @@ class Probes:
         """Return whether `examine` will probably find this error to be other than `UNRELATED`."""
         if _is_refusal(error):
             return True
-        return self._database is not None and _judge_despite_probe(DatabaseError(error)) is not Finding.UNRELATED
+        return self._database is not None and _judge_by_error_alone(DatabaseError(error)) is not Finding.UNRELATED
 
     async def examine(self, error: BaseException, *, uses_database: bool) -> Finding:
-        """Find out why a call has failed. With `uses_database`, a timeout is a reason to probe the database."""
+        """Find out whether a call has failed because Redis or a database is away, and remember which for `can_serve`.
+
+        Each is probed only if the error can come from it. With `uses_database`, any timeout can come from the database.
+        """
         if _is_refusal(error):
             self._was_refused = True
             return Finding.AWAY
         causes = list_causes(error)
         has_timed_out = any(isinstance(cause, TimeoutError) for cause in causes)
-        if (has_timed_out or any(map(is_outage, causes))) and not await self._probe_storage():
+        if (has_timed_out or any(map(is_outage, causes))) and not await self._check_storage_responds():
             return Finding.AWAY
         if self._database is None:
             return Finding.UNRELATED
         database_error = DatabaseError(error)
         if not (database_error.needs_probe or (has_timed_out and uses_database)):
             return Finding.UNRELATED
-        self._database.note_error(database_error)
-        finding = _judge_despite_probe(database_error)
+        self._database.note_error(database_error)  # so that the next probe looks for its cause
+        finding = _judge_by_error_alone(database_error)
+        # A database that is known to be away is not probed here again: `can_serve` does that.
         if finding is Finding.AWAY or self._waits_for_database or not await self._database.can_serve():
             self._waits_for_database = True
             return Finding.AWAY
@@ -79,7 +83,7 @@ class Probes:
     async def can_serve(self) -> bool:
         """Return whether the work that was found `AWAY` can run again. Only what was away is asked."""
         if self._waits_for_storage:
-            await self._probe_storage()
+            await self._check_storage_responds()
         if self._was_refused:
             self._was_refused = self._storage is not None and await self._storage.is_refusing()
         if self._waits_for_database and self._database is not None:
@@ -91,7 +95,7 @@ class Probes:
         if self._database is not None:
             await self._database.close()
 
-    async def _probe_storage(self) -> bool:
+    async def _check_storage_responds(self) -> bool:
         """Note and return whether the storage responds."""
         self._waits_for_storage = self._storage is not None and await self._storage.is_away()
         return not self._waits_for_storage
@@ -102,10 +106,10 @@ def _is_refusal(error: BaseException) -> bool:
     return any(isinstance(cause, NotStoredError) for cause in list_causes(error))
 
 
-def _judge_despite_probe(error: DatabaseError) -> Finding:
+def _judge_by_error_alone(error: DatabaseError) -> Finding:
     """Return what an error means if the probe of the database succeeds."""
     if error.has_no_connection_left or error.is_disk_full:
         return Finding.AWAY
     if error.is_over_limit:
-        return Finding.AS_LISTED
+        return Finding.OVER_LIMIT
     return Finding.INTERRUPTED if error.has_lost_connection else Finding.UNRELATED

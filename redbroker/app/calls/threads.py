@@ -109,7 +109,7 @@ class Threads:
         future: asyncio.Future[Any] = loop.create_future()
         context = contextvars.copy_context()
         in_context = functools.partial(context.run, call, *args, **kwargs)
-        held = HELD_BY_THREADS.get()
+        held = HELD_BY_THREADS.get()  # such as a permit under a limit, which is kept until the call really ends
         if held is not None:
             held.hold()
 
@@ -126,7 +126,7 @@ class Threads:
                 loop.call_soon_threadsafe(self._deliver_outcome, future, result, error)
             return error is None
 
-        if run_in_test_thread := TEST_THREAD.get():
+        if run_in_test_thread := TEST_THREAD.get():  # within `with app.test()`, the test's own thread runs it
             run_in_test_thread(queued_call)
             return await future
         if self._idle_count:
@@ -141,7 +141,7 @@ class Threads:
             return await future
         except asyncio.CancelledError:
             note_failure_context(context)
-            if future.cancelled():
+            if future.cancelled():  # otherwise the call has ended just before
                 self.late_call_count += 1
             raise
 

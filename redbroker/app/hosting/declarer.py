@@ -58,8 +58,8 @@ class Declarer:
         self._flows: set[Flow] = set()
         self._began_s = time.monotonic()
         self._refresh_at_s = 0.0
-        self._earliest_s = 0.0
-        self._has_news = False
+        self._next_try_s = 0.0
+        self._has_new_sent_topics = False
         self._is_stored = False
 
     @property
@@ -67,29 +67,34 @@ class Declarer:
         """The version of the manifest, for the report of the process."""
         return PENDING if self._manifest is None else self._manifest.version
 
-    def look(self, flows: Collection[Flow] = ()) -> None:
-        """Begin to store the declarations if they are new or old, or if `flows` has a new topic. It does not wait."""
-        self._note(flows)
+    def store_if_due(self, flows: Collection[Flow] = ()) -> None:
+        """Begin to store in the background which topics and types the app uses, if that has changed or is old.
+
+        `flows` are the topics that it has read and written so far. An attempt that fails is repeated by a later call,
+        after `RETRY_S` at the earliest.
+        """
+        self._add_flows(flows)
         now_s = time.monotonic()
         has_grown = self._count_declared() != self._described_counts
-        is_due = self._has_news or has_grown or now_s >= self._refresh_at_s
-        if is_due and now_s >= self._earliest_s:
-            self._earliest_s = now_s + RETRY_S
+        is_due = self._has_new_sent_topics or has_grown or now_s >= self._refresh_at_s
+        if is_due and now_s >= self._next_try_s:
+            self._next_try_s = now_s + RETRY_S
             self._connection._bookkeeping.add(self._declare, key=self)
 
     async def stop(self, flows: Collection[Flow]) -> None:
         """Store that this version has run until now, and what it has sent last, within `LAST_REPORT_S`."""
-        self._note(flows)
+        self._add_flows(flows)
         if self._manifest is not None and self._is_stored:
             with contextlib.suppress(KafkaError, TimeoutError):
                 async with asyncio.timeout(LAST_REPORT_S):
                     await self._connection.engine.store_declarations(self._manifest, self._list_sent_topics(), ())
 
-    def _note(self, flows: Collection[Flow]) -> None:
+    def _add_flows(self, flows: Collection[Flow]) -> None:
+        """Remember which topics the app has read and written, and whether it has sent to a new one."""
         if not self._flows.issuperset(flows):
             sent_topics = self._list_sent_topics()
             self._flows.update(flows)
-            self._has_news |= self._list_sent_topics() != sent_topics
+            self._has_new_sent_topics |= self._list_sent_topics() != sent_topics
 
     def _count_declared(self) -> tuple[int, int]:
         """Return how many topics and job functions the app has. A running app can add some."""
@@ -97,19 +102,24 @@ class Declarer:
         return len(self._declared.topics), sum(len(queue._job_functions) for queue in queues)
 
     def _list_sent_topics(self) -> list[str]:
-        """Return the topics and queues that it has sent to, the declared ones first. Failed work does not count."""
+        """Return the topics and queues that it has sent to, the declared ones first, without those for failed work."""
         declared = self._declared
         queues = list(declared.queues.items())
         queue_names = {topic: name for name, queue in queues for topic in queue.options.topics}
+        # A flow without a group is a write. The topics of a queue count under its name.
         topics = {queue_names.get(flow.topic, flow.topic) for flow in self._flows if not flow.group}
         for reader in (*declared.subscriptions, *(queue.options for _, queue in queues)):
             topics -= {reader.dlq, *reader.retry_topics}
         return sorted(topics, key=lambda topic: (topic not in declared.topics, topic))[:SENT_TOPICS_MAX]
 
     async def _declare(self) -> None:
-        """Store the manifest, and the shapes that the cluster lacks. Raises KafkaError."""
+        """Store the app's manifest, and then the shapes (the schemas of its types) that the cluster lacks.
+
+        The manifest lists what the app sends and reads, and has only the hashes of the shapes. The next refresh is due
+        later the longer the app has run. Raises KafkaError.
+        """
         if self._manifest is None or self._count_declared() != self._described_counts:
-            self._manifest = await self._describe()
+            self._manifest = await self._build_manifest()
         manifest = self._manifest
         engine = self._connection.engine
         sent_topics = self._list_sent_topics()
@@ -119,19 +129,20 @@ class Declarer:
             await engine.store_declarations(manifest, (), shapes)
         now_s = time.monotonic()
         self._refresh_at_s = now_s + min(max(now_s - self._began_s, REFRESH_MIN_S), REFRESH_MAX_S)
-        self._earliest_s = 0.0
-        self._has_news = self._list_sent_topics() != sent_topics
+        self._next_try_s = 0.0  # only a failure delays the next attempt
+        self._has_new_sent_topics = self._list_sent_topics() != sent_topics  # during the requests above
         if not self._is_stored:
             self._is_stored = True
             await self._reporter.report_start()  # its `version` shows that this manifest is in use
 
-    async def _describe(self) -> Manifest:
+    async def _build_manifest(self) -> Manifest:
+        """Return the list of all that the app may send, and of what this process reads. Keep their types' shapes."""
         counts = self._count_declared()
         entries = []
         for declaration in iterate_declarations(self._declared):
             if declaration.role == "send" or declaration.group in self._groups:
                 entries.append(_build_entry(declaration, self._keep_shape(declaration)))
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # describing many types would block the event loop
         self._described_counts = counts
         return build_manifest(self._service, entries)
 

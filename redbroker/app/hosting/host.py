@@ -98,7 +98,7 @@ class Host:
         await self.start(instance, only_sends=True, for_thread=for_thread)
         try:
             yield
-            await self.instance.catch_up()
+            await self.instance.catch_up()  # after a start without Redis, a script waits for it before it ends
         finally:
             await self.instance.stop()
 

@@ -25,14 +25,17 @@ PAUSE_MAX_S = 300.0
 
 
 async def find_forgotten_queues(host: Host, queues: Sequence[QueueReader]) -> AsyncIterator[str]:
-    """Yield the name of each queue once, when it seems forgotten. End when that is known for all of them."""
-    open_queues = list(queues)
+    """Yield the name of each queue once, when it seems that this service has forgotten to import its worker.
+
+    Ask again with growing delays while the answer is None (not known yet), and end when all are known.
+    """
+    undecided_queues = list(queues)
     pause_s = FIRST_PAUSE_S
-    while open_queues:
+    while undecided_queues:
         if not host.instance.is_connected:  # with an outbox, it can start without Redis
             await asyncio.sleep(FIRST_PAUSE_S)
             continue
-        for queue in list(open_queues):
+        for queue in list(undecided_queues):
             try:
                 is_forgotten = await _is_forgotten(
                     make_cluster(host.connection, ADMIN_EXTENSIONS), queue, host.instance.service_name
@@ -41,7 +44,7 @@ async def find_forgotten_queues(host: Host, queues: Sequence[QueueReader]) -> As
                 # Apache Kafka does not store who runs a queue.
                 is_forgotten = True if error.code is ErrorCode.UNSUPPORTED_VERSION else None
             if is_forgotten is not None:
-                open_queues.remove(queue)
+                undecided_queues.remove(queue)
             if is_forgotten:
                 yield queue.name
         await asyncio.sleep(pause_s)
@@ -49,10 +52,14 @@ async def find_forgotten_queues(host: Host, queues: Sequence[QueueReader]) -> As
 
 
 async def _is_forgotten(cluster: Cluster, queue: QueueReader, service: str) -> bool | None:
-    """Return whether a queue has jobs that this service should run. None if that does not show yet."""
+    """Return whether a queue has jobs that this service should run. None if that does not show yet.
+
+    That is so if it has jobs, no process runs them, and no other service has declared a worker for it.
+    """
     report = await cluster.load_report(catalog.DECLARATIONS, topics=queue.name)
     workers = [row for row in report["declarations"] if row["group"] == queue.name]
     undeclared = [row for row in report["undeclared"] if row["group"] == queue.name]
+    # Any other reason means an app whose declarations are not stored, and which may have a worker.
     may_have_other_workers = any(row["reason"] != NEVER_DECLARED_CODE for row in undeclared)
     if any(row["service"] != service for row in workers):
         return False

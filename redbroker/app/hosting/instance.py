@@ -182,7 +182,7 @@ class Instance:
         enable_own_loggers()
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(sender.calls.mark_stopped)
-            for part in self._parts:
+            for part in self._parts:  # the queues and the streams
                 part.check_storage()
             if not only_sends:
                 self._import_runners()
@@ -195,6 +195,7 @@ class Instance:
                 settings = settings.model_copy(update={"storage_start_ms": 0})
             storage_stack = await stack.enter_async_context(contextlib.AsyncExitStack())
             prepare = partial(self._prepare, storage_stack, settings)
+            # `LateStart` prepares in a task, which continues in the background if Redis is away.
             if self._may_start_without_storage(settings):
                 late_start = LateStart(prepare, settings.storage_start_ms)
                 stack.push_async_callback(late_start.cancel)
@@ -211,20 +212,21 @@ class Instance:
                 await self._start_without_storage(stack, late_start)
             self._stack = stack.pop_all()
         self._started_s = time.monotonic()
-        sender.calls.mark_started()
+        sender.calls.mark_started()  # accept calls from other threads
 
     async def catch_up(self) -> None:
         """Wait for Redis if a script ends without it, and then work for as long as the script has taken.
 
         So the script has the result that it would have had if its start had waited. A server is not held up, because
         someone waits for its stop.
+        `late_start` is set only while an app that has started without Redis has not connected.
         """
         late_start = self._sender.late_start
         if late_start is None or self._is_in_server:
             return
         missed_s = time.monotonic() - self._started_s
         await late_start.wait_until_deadline()
-        if late_start.health() is not None:
+        if late_start.health() is not None:  # it still waits
             log.warning("The program ends without having reached the storage. Its events stay in the outbox.")
         elif self.failure is None and not self.only_sends:
             await asyncio.sleep(missed_s)
@@ -255,7 +257,8 @@ class Instance:
             for work, failure_message in part.list_background_work():
                 self._supervise(work, failure_message)
         if not self.under_test:
-            # Other async code shares Django's connections, and may have a cursor or a lock in them at any time.
+            # Only if no other async code runs, as in a web server or an async hook. It would share Django's
+            # connections, and may have a cursor or a lock in them at any time.
             if uses_django() and self.owns_event_loop and not declared.hooks.has_async:
                 self._supervise(SHARED_CONNECTIONS.keep_closing_old(), "Django's connections are not closed")
             for clean_inbox in declared.inbox_cleaners:
@@ -292,6 +295,7 @@ class Instance:
             "streams": None if self.streams is None else states[self.streams],
             "schema_waits": self._sender.schemas.problems(),
         }
+        # The app has started without Redis, so describe the runners that do not exist yet.
         if self._waits_to_work:
             waited_s = round(time.monotonic() - self._started_s, 1)
             health["subscriptions"] = describe_waiting_subscriptions(self._declared.subscriptions, waited_s)
@@ -307,7 +311,7 @@ class Instance:
         return self.producer.counts() if self.is_connected else ({}, {})
 
     async def create_topics(self, *, only_sends: bool = False) -> None:
-        """Create the topics that are missing, and what the parts need beside them."""
+        """Create the topics that are missing, and what the queues and streams (the parts) need beside them."""
         for part in self._parts:
             await part.before_topics()
         await self.topics.create()
@@ -394,8 +398,8 @@ class Instance:
         self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
         self.producer._state.find_or_create_topic = self.topics.find_or_create
         self.call_producer._state.find_or_create_topic = self.topics.find_or_create
-        self.producer._state.is_sent_again = sender.is_relayed
-        sender.instance = self
+        self.producer._state.is_sent_again = sender.is_relayed  # a failed outbox event is not reported as lost
+        sender.instance = self  # from now on, the app can send
         if self._is_service:
             self.connection._bookkeeping.add(self.producer._reporter.report_start, key=self)
         await wait_for(partial(self.create_topics, only_sends=self.only_sends))
@@ -410,8 +414,8 @@ class Instance:
             if declared.subscriptions:
                 await self._check_retry_topics()
             self.on_prepared()
-        sender.late_start = None
-        if self._is_service:
+        sender.late_start = None  # after a start without Redis, sends need not wait any more
+        if self._is_service:  # a program that only sends does this with its first report
             self._declare_types()
         self._may_declare_types = True
 
@@ -426,7 +430,11 @@ class Instance:
         return counters._replace(version=PENDING if self._declarer is None else self._declarer.version)
 
     def _declare_types(self, flows: Collection[Flow] = ()) -> None:
-        """Store in the background what the app sends and reads, if that is due."""
+        """Store in the background which topics and types the app sends and reads, if that has changed or is old.
+
+        `flows` are the topics that it has used so far. The first call creates the `Declarer`, with the groups in which
+        this process reads.
+        """
         if self.under_test:
             return
         if self._declarer is None:
@@ -439,7 +447,7 @@ class Instance:
                 groups.clear()
             reporter = self.producer._reporter
             self._declarer = Declarer(self._declared, self.connection, reporter, self.service_name, groups)
-        self._declarer.look(flows)
+        self._declarer.store_if_due(flows)
 
     def _list_declared_reads(self) -> list[Flow]:
         """Return what the handlers and jobs of this instance will read."""
@@ -521,11 +529,11 @@ class Instance:
         stack.push_async_callback(self.stop_runners)
         working = asyncio.create_task(self._work_late(late_start))
         stack.push_async_callback(self._stop_late_work, late_start, working)
-        await late_start.is_released.wait()
+        await late_start.is_released.wait()  # until the hooks have run or failed, or one has waited too long
         self.supervisor.raise_if_failed()
         self.on_work()
         if not (self.only_sends or self._has_begun_work) and self._declared.relay is not None:
-            self._run_runners([self._declared.relay])  # it counts the events that wait
+            self._run_runners([self._declared.relay])  # even without Redis, it counts the events in the outbox
 
     async def _work_late(self, late_start: LateStart) -> None:
         """Run the hooks, and the runners from when the storage is prepared, until cancelled. Then stop them.
@@ -546,10 +554,12 @@ class Instance:
         try:
             await self._run_hooks(stack)
             stack.push_async_callback(self.stop_runners)
-            if late_start.health() is not None:  # otherwise a hook has waited for Redis, and the start ends as usual
+            # If Redis is still away, let `start` return now. Otherwise a hook has waited for it, and `start` returns
+            # as usual, when the runners have begun.
+            if late_start.health() is not None:
                 late_start.is_released.set()
             await late_start.wait()
-            await self.stop_runners()
+            await self.stop_runners()  # the outbox's relay, which has run alone meanwhile
             self._start_work(stack)
             late_start.is_released.set()
         except Exception as error:
@@ -560,7 +570,7 @@ class Instance:
 
     async def _stop_late_work(self, late_start: LateStart, working: asyncio.Task[None]) -> None:
         """Stop waiting for the storage, and end the task of `_work_late`. Raises the error of a hook that ends."""
-        if late_start.health() is not None:
+        if late_start.health() is not None:  # it still waits
             log.info("The app stops while it waits for the storage. Events in an outbox are sent later.")
         working.cancel()
         await late_start.cancel()
@@ -618,7 +628,7 @@ class Instance:
             self._supervise(restartable.watch.run(), "Stalls are not reported until the app restarts")
 
     def _check_result_keys(self) -> None:
-        """Warn of each `to` that cannot take the keys of its handler."""
+        """Warn if a handler's results go to a topic (`to=`) that cannot take the keys of the topic that it reads."""
         topics = self._declared.topics
         for subscription in self._declared.subscriptions:
             source = topics[subscription.topic.name]
@@ -654,7 +664,7 @@ class Instance:
                 settings=consumer_settings,
                 redelivery_lock=redelivery_lock,
                 hooks=declared.hooks.handler,
-                restart_positions={},
+                restart_positions={},  # the same dict for each restart of this runner
                 create_probes=self.create_probes,
             )
             factories.append(make_runner)
@@ -680,7 +690,10 @@ class Instance:
         log.info("Storage: %s%s", format_storage_name(self.connection.settings.storage_url), work)
 
     async def _explain_slow_stop(self) -> None:
-        """Log a warning if the stop takes long, and the storage does not respond."""
+        """Log a warning if the stop takes long, and the storage does not respond.
+
+        If the event loop was blocked during the check, its timeout proves nothing, and nothing is logged.
+        """
         await asyncio.sleep(SLOW_STOP_S)
         if not self.is_connected:
             return
@@ -700,7 +713,7 @@ class Instance:
         """Let calls of other threads and unsent records finish within the longest `drain_s`, and close the producer."""
         calls = self._sender.calls
         left_s = await calls.finish_calls(max(self._declared.list_drain_times_s(), default=DRAIN_S))
-        self._may_declare_types = False
+        self._may_declare_types = False  # `Declarer.stop` below stores them for the last time
         await self.connection._bookkeeping.finish()  # the report of the start must precede that of the stop
         await asyncio.gather(self.call_producer.close(left_s), self.producer.close(left_s))
         await calls.cancel_calls()

@@ -73,7 +73,7 @@ class RestartableRunner:
         return health
 
     def _list_due_steps(self) -> list[DueStep]:
-        """Return the due steps of the runner. After a failure, running again is one of them."""
+        """Return the steps that should advance now, for the watch for stalls. After a failure, `run` is one."""
         due_steps = self.runner.list_due_steps()
         if self.failure is not None:  # without its message, which can contain the values of a record
             due_steps.append(DueStep("run", partition=None, reason=f"it has failed with {type(self.failure).__name__}"))

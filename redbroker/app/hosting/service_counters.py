@@ -45,8 +45,9 @@ class ServiceCounters:
             self._error_type = type(error).__name__
 
     def read(self, runners: list[Runner]) -> Counters:
-        """Return the counters, with those of these runners."""
+        """Return what the process reports to the map of services: its records by topic, failures, outbox and run."""
         records = Counter(self._declared_reads | self._producer._count_writes())
+        # Delayed and unique jobs do not pass the producer. The sender's counts include earlier runs of the app.
         for topic, count in (self._sender.waiting_job_counts - self._earlier_waiting_jobs).items():
             records[Flow(topic)] += count
         outbox = None
@@ -70,6 +71,7 @@ class ServiceCounters:
         return Run(age_s, has_failed=bool(self._error_type), error=self._error_type)
 
     def _read_outbox(self, relay: Runner) -> OutboxState:
+        """Return the backlog of the outbox, and for how long its database has been away, once that is `OUTAGE_S`."""
         health = relay.health()
         outbox = OutboxState(health["waiting"], health["failed"], round(health["oldest_s"], 1))
         if health["state"] != "unreachable":

@@ -37,12 +37,16 @@ class StallWatch:
         self._storage_outage = storage_outage
         self._name = name
         self._list_due_steps = list_due_steps
-        self._keys: dict[Step, TroubleKey] = {}  # of the steps that are still stalled
+        self._problem_keys: dict[Step, TroubleKey] = {}  # of the steps that are still stalled
         self._long_call_key: TroubleKey | None = None
         self.stalls: list[Stall] = []
 
     async def run(self) -> None:
-        """Observe the due steps every `OBSERVE_S`, until cancelled."""
+        """Check every `OBSERVE_S` which steps, such as a fetch or a commit, should advance and do not, until cancelled.
+
+        Report these stalls, unless an outage of the storage explains them. At the end, take them off the list of
+        problems.
+        """
         now_s = asyncio.get_running_loop().time
         detector = StallDetector()
         observed_s = now_s()
@@ -54,22 +58,25 @@ class StallWatch:
             observed_s = now_s()
             due_steps = list(self._list_due_steps())
             self.stalls = detector.observe(due_steps, elapsed_s)
-            if detector.margin_s <= CHECK_AHEAD_S:
+            if detector.margin_s <= CHECK_AHEAD_S:  # a step is stalled, or soon will be
                 errors = (due.reason for due in due_steps if isinstance(due.reason, KafkaError))
                 self._storage_outage.check_soon(next(errors, None))
-            if (self.stalls or self._keys) and not self._storage_outage.explains_stalls:
-                self._note_stalls(due_steps)
-            self._note_long_calls(detector.long_waits)
+            if (self.stalls or self._problem_keys) and not self._storage_outage.explains_stalls:
+                self._report_stalls(due_steps)
+            self._report_long_calls(detector.long_waits)
 
         try:
             await repeat(f"{self._name}: the check for stalls", observe, OBSERVE_S)
         finally:
-            self._note_long_calls([])
-            for key in self._keys.values():
+            self._report_long_calls([])
+            for key in self._problem_keys.values():
                 self._troubles.end(key)
 
-    def _note_long_calls(self, waits: list[Stall]) -> None:
-        """List the calls that may hang. They may only be slow, so each warning waits for `stuck_after_s`."""
+    def _report_long_calls(self, waits: list[Stall]) -> None:
+        """Put the calls that may hang on the operators' list of problems, as one entry. Without any, remove it.
+
+        They may only be slow, so this logs nothing: their warning waits for `stuck_after_s`.
+        """
         if not waits:
             if self._long_call_key is not None:
                 self._troubles.end(self._long_call_key)
@@ -87,28 +94,29 @@ class StallWatch:
             waited_s=oldest.seconds,
         )
 
-    def _note_stalls(self, due_steps: list[DueStep]) -> None:
+    def _report_stalls(self, due_steps: list[DueStep]) -> None:
+        """Report the stalls by step, except those whose owner logs a long wait itself."""
         unlogged = {(due.step, due.partition) for due in due_steps if not due.is_logged}
         stalls = [stall for stall in self.stalls if (stall.step, stall.partition) not in unlogged]
         for step in STEPS:
-            self._note_step(step, [stall for stall in stalls if stall.step == step])
+            self._report_step(step, [stall for stall in stalls if stall.step == step])
 
-    def _note_step(self, step: Step, stalls: list[Stall]) -> None:
+    def _report_step(self, step: Step, stalls: list[Stall]) -> None:
         """Warn of a stalled step at once and then every `WARN_AGAIN_S`, in one line for all partitions. Log its end."""
         if not stalls:
-            if step in self._keys:
+            if step in self._problem_keys:
                 line = Line(log, logging.INFO, "%s: the step %r is no longer stalled.", self._name, step)
-                self._troubles.end(self._keys.pop(step), line)
+                self._troubles.end(self._problem_keys.pop(step), line)
             return
-        if step not in self._keys:
-            self._keys[step] = TroubleKey(self._find_owner(), f"stalled {step}", self)
+        if step not in self._problem_keys:
+            self._problem_keys[step] = TroubleKey(self._find_owner(), f"stalled {step}", self)
         oldest = stalls[0]
         location = "" if oldest.partition is None else f" in {oldest.partition}"
         if len(stalls) > 1:
             location += f" (and {len(stalls) - 1} more)"
         message = "%s: the step %r has made no progress for %.0f s%s. Reason: %s"
         self._troubles.note(
-            self._keys[step],
+            self._problem_keys[step],
             "stopped",
             Line(log, logging.WARNING, message, self._name, step, oldest.seconds, location, oldest.reason),
             reason=f"the step {step!r} makes no progress{location}: {oldest.reason}",

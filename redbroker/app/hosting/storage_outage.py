@@ -45,6 +45,11 @@ class StorageOutage:
         await repeat_after("The check of the storage", self._check, self._is_check_due.wait)
 
     async def _check(self) -> None:
+        """Ping the storage, and if it is away, log that until it is back.
+
+        Meanwhile `explains_stalls` keeps the runners from logging their own stalls. It stays set for `STALLED_S`
+        longer, so that they have time to continue.
+        """
         try:
             while await self.is_away():
                 self.explains_stalls = True

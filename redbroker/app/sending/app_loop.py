@@ -176,8 +176,8 @@ class AppLoop:
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._claimed_by: Literal["app", "thread"] | None = None  # "thread": it only sends, in `self.thread`
-        self._closing = False  # the sending thread stops, so that the whole app can start
-        self._opening = False  # the sending thread tries to start
+        self._is_thread_stopping = False  # the sending thread stops, so that the whole app can start
+        self._is_thread_starting = False  # the sending thread tries to start
         self._running_calls = TaskSet()
         self._unfinished_calls: set[LoopCall[Any]] = set()  # a stop waits for them, also if they have not begun
         self._start_failure_count = 0
@@ -190,7 +190,7 @@ class AppLoop:
 
     def after_fork(self) -> None:
         """Reset the state in a child process after a fork: the app of the parent does not run there."""
-        if self._claimed_by or self._opening:
+        if self._claimed_by or self._is_thread_starting:
             blocking_client.KEPT_FROM_PARENT.append(self._app.forget_parent())
         self._reset()
 
@@ -206,13 +206,13 @@ class AppLoop:
             with self._lock:
                 if self._claimed_by is None:
                     self._claimed_by = "thread" if for_thread else "app"
-                    self._closing = False
+                    self._is_thread_stopping = False
                     self.claimed_loop = asyncio.get_running_loop()
                     self._loop_thread_id = threading.get_ident()
                     return
                 if self._claimed_by == "app" or for_thread:
                     raise RunningError("The app is running already. Fix: start it once.")
-                self._closing = True  # new calls wait until the app has started
+                self._is_thread_stopping = True  # new calls wait until the app has started
             await asyncio.to_thread(self.thread.close)
 
     def mark_started(self) -> None:
@@ -275,7 +275,7 @@ class AppLoop:
         With `start_limit_s`, it waits for the start for exactly so long, and then raises `NotStartedError`.
         """
         check_fork()
-        around_blocking_call = AROUND_BLOCKING_CALL.get()
+        around_blocking_call = AROUND_BLOCKING_CALL.get()  # with it, a handler with `inbox=` stores its sends
         test = self.blocking_test if needs_jobs else None
         while True:
             try:
@@ -295,10 +295,11 @@ class AppLoop:
         start_limit_s: float,
     ) -> T:
         """Block until a call ends. Cancel it if it does not begin within `BLOCKED_S`, or if the wait is interrupted."""
-        ended: Future[None] | None = Future() if test else None
+        ended: Future[None] | None = Future() if test else None  # until then, a test runs jobs in this thread
         with self._lock:
             loop = self.loop
-            if loop is None or self._closing or threading.get_ident() == self._loop_thread_id:
+            # Wait for a start. In the app's own thread, the wait instead raises, because it would block the event loop.
+            if loop is None or self._is_thread_stopping or threading.get_ident() == self._loop_thread_id:
                 with self._around_start():
                     loop = self._wait_until_running(start_limit_s)
             call = self._submit(loop, work, only_reads, ended)
@@ -364,7 +365,7 @@ class AppLoop:
             assert task is not None
             self._running_calls.add(task)
             try:
-                if only_reads and self.loop is None:
+                if only_reads and self.loop is None:  # the app stops, and does not wait for such a call
                     raise StoppedError
                 return await work()
             except asyncio.CancelledError:
@@ -410,14 +411,15 @@ class AppLoop:
             raise RuntimeError(
                 "This call would block the event loop of the app. Fix: `await` the call, without `.blocking`."
             )
-        seen_failure_count = self._start_failure_count
-        while self.loop is None or self._closing:
+        seen_failure_count = self._start_failure_count  # failures before this call do not count
+        while self.loop is None or self._is_thread_stopping:
             waited_s = time.monotonic() - began_s
             if self._start_failure_count > seen_failure_count:
                 seen_failure_count = self._start_failure_count
                 error = self._start_error
             if waited_s >= limit_s:
                 raise NotStartedError from error
+            # The caller is a handler or job: no time is ever up, and after an outage error it tries again.
             if limit_s == math.inf and self.has_no_limit() and (error is None or is_outage(error)):
                 waited_s = 0.0
                 if error is not None:
@@ -430,7 +432,7 @@ class AppLoop:
                 raise KafkaError(
                     ErrorCode.REQUEST_TIMED_OUT, f"The app has not started within {waited_s:.0f} s. See its log."
                 )
-            is_start_underway = self._closing or self._claimed_by or self._opening
+            is_start_underway = self._is_thread_stopping or self._claimed_by or self._is_thread_starting
             if not is_start_underway:
                 self._start_in_thread()
             self._changed.wait(START_POLL_S)
@@ -438,17 +440,17 @@ class AppLoop:
 
     def _start_in_thread(self) -> None:
         """Begin an attempt to start the app in the sending thread, and return at once."""
-        self._opening = True
+        self._is_thread_starting = True
         try:
             self.thread.begin().add_done_callback(self._on_start_attempt_done)
         except BaseException:
-            self._opening = False
+            self._is_thread_starting = False
             raise
 
     def _on_start_attempt_done(self, attempt: Future[None]) -> None:
         """Note the error of an attempt to start in the sending thread, if it has one, and wake the waiting calls."""
         with self._lock:
-            self._opening = False
+            self._is_thread_starting = False
             error = None if attempt.cancelled() else attempt.exception()
             # `RunningError` is no failure: the app was started elsewhere meanwhile, and the calls can use it.
             if error is not None and not isinstance(error, RunningError):

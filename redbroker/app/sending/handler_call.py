@@ -125,9 +125,9 @@ class HandlerCall:
 
     def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine that sends. If the handler does not await it, `finish` does."""
-        if self.on_send is not None:
+        if self.on_send is not None:  # set by `Inbox.is_new`, to warn of a send outside of its transaction
             self.on_send()
-        if self._has_returned:
+        if self._has_returned:  # a task that outlives the handler sends on its own
             return calls.run_async(send)
         key = object()
         coroutine = self._run_send(key, calls, send)
@@ -143,9 +143,9 @@ class HandlerCall:
         is_counted = not self._has_returned
         if is_counted:
             self._running_count += 1
-        if self.counts is not None:
+        if self.counts is not None:  # for the watch for stalls
             self.counts.sends_running += 1
-        self.count_sends(1)
+        self.count_sends(1)  # the handler's time limit pauses while a send is stuck
         try:
             return await send()
         finally:
@@ -190,9 +190,10 @@ CURRENT_CALL: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_cal
 
 
 def waits_without_limit(storage_url: str, *, has_own_limit: bool) -> bool:
-    """Return whether a send to this storage has no time limit, because a record or job depends on the running code.
+    """Return whether a send to this storage has no time limit, because a running handler or job makes it.
 
-    Without its own storage, that work could not end anyway. It can without another, so a limit set for that one holds.
+    The exception is a send to another storage than that of its record or job, if the user has set a limit for that one
+    (`has_own_limit`). Without its own storage, the work could not end anyway.
     """
     call = CURRENT_CALL.get()
     if call is None or call.has_ended:
@@ -220,7 +221,7 @@ def pause_time_limit() -> Iterator[None]:
 
 @contextlib.contextmanager
 def count_as_send() -> Iterator[None]:
-    """Let the block count for the time limits of the current call only as a send does. Any thread can use this."""
+    """Pause the time limit of the current call if the block is slow, as for a send. Any thread can use this."""
     call = CURRENT_CALL.get()
     count_sends = _ignore if call is None else call.count_sends
     count_sends(1)

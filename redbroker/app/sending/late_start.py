@@ -71,7 +71,7 @@ class LateStart:
         """
         await asyncio.wait([self._preparing], timeout=GRACE_S)
         while not self._preparing.done():
-            if self._outage.error is not None:
+            if self._outage.error is not None:  # an attempt to connect has failed
                 return False
             is_late = time.monotonic() - self._began_s >= SILENCE_S
             if is_late and not await _responds(is_reachable) and not self._preparing.done():
@@ -96,13 +96,13 @@ class LateStart:
         An `around_process` hook waits without a limit, because its error would end the app. After `start_ms`, the
         program goes on without the hook.
         """
-        if PREPARING.get() is self:
+        if PREPARING.get() is self:  # the task that prepares would wait for itself
             return
         call_deadline_s = time.monotonic() + timeout_s
         await self.wait_until_deadline()
-        if self.is_released.is_set():
+        if self.is_released.is_set():  # the program runs already, so the call's own limit applies
             await asyncio.wait([self._preparing], timeout=max(0.0, call_deadline_s - time.monotonic()))
-        elif not self._preparing.done():
+        elif not self._preparing.done():  # the caller is a hook, for which the start of the program still waits
             self.is_released.set()
             await asyncio.wait([self._preparing])
         if not self._preparing.done():

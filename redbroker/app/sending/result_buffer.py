@@ -227,10 +227,10 @@ class ResultBuffer:
         self._is_held = is_held
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
-        self._noted: Mapping[TopicPartition, IsDone] = {}  # what the metadata of that commit calls done
-        self._forgotten_count = 0  # calls of `forget`: shows `commit` whether a partition was lost during its wait
+        self._done_after_offset: Mapping[TopicPartition, IsDone] = {}  # as given to that commit
+        self._lost_partition_count = 0  # shows `commit` whether a partition was lost during its wait
         # For each partition that must stop: the offset of the record with a rejected result, and its error.
-        self._stops: dict[TopicPartition, tuple[int, KafkaError]] = {}
+        self._blocking_records: dict[TopicPartition, tuple[int, KafkaError]] = {}
         self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
 
@@ -303,24 +303,25 @@ class ResultBuffer:
     async def commit(
         self,
         offsets: Mapping[TopicPartition, OffsetAndMetadata],
-        noted: Mapping[TopicPartition, IsDone],
+        done_after_offset: Mapping[TopicPartition, IsDone],
         timeout_ms: float | None,
     ) -> None:
-        """Commit offsets in one transaction with the results of all records before them, and of those in `noted`.
+        """Commit offsets in one transaction with the results of all records before them, and of later done ones.
 
-        Raises `KafkaError` if the transaction fails or a partition was lost. After `timeout_ms`, the error is
-        REQUEST_TIMED_OUT: then the commit continues, and the next call waits for it.
+        `done_after_offset` returns which later records the metadata of a commit lists as done. Raises `KafkaError` if
+        the transaction fails or a partition was lost. After `timeout_ms`, the error is REQUEST_TIMED_OUT: then the
+        commit continues, and the next call waits for it.
         """
         if self._committing is not None:
-            forgotten_before = self._forgotten_count
+            lost_before = self._lost_partition_count
             with contextlib.suppress(KafkaError):  # if the earlier commit fails, this one includes its results
                 await self._wait_for_commit(self._committing, timeout_ms)
-            if self._committing is not None:
+            if self._committing is not None:  # the wait has timed out
                 raise _still_committing_error()
             # The results of a lost partition are discarded, so its offset would be committed without them.
-            if self._forgotten_count != forgotten_before:
+            if self._lost_partition_count != lost_before:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost while a commit was waiting.")
-        self._noted = noted
+        self._done_after_offset = done_after_offset
         self._committing = asyncio.create_task(self._store(dict(offsets)))
         await self._wait_for_commit(self._committing, timeout_ms)
 
@@ -330,33 +331,38 @@ class ResultBuffer:
         If such a record gets neither a retry nor a dead letter, commit the records before it, and raise its error.
         The loop ends, because each round removes a result, and a rejected retry or dead letter is raised.
         """
-        forgotten_before = self._forgotten_count
+        lost_before = self._lost_partition_count
         while True:
             try:
-                await self._store_once(self._limit_to_stops(offsets))
+                await self._store_once(self._limit_offsets(offsets))
                 break
             except RejectedRecords as rejected:
-                await self._fail_sources(self._list_finished(self._limit_to_stops(offsets)), rejected)
-                if self._forgotten_count != forgotten_before:  # an offset would be committed without its results
+                await self._fail_sources(self._list_finished(self._limit_offsets(offsets)), rejected)
+                if self._lost_partition_count != lost_before:  # an offset would be committed without its results
                     raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost during a commit.") from None
-                remaining = self._list_finished(self._limit_to_stops(offsets))
-                if any(results.find_error(rejected) for _, _, results in remaining):
+                remaining = self._list_finished(self._limit_offsets(offsets))
+                if any(results.find_error(rejected) for _, _, results in remaining):  # it would fail again
                     raise
-        if self._stops:
-            _, first_error = next(iter(self._stops.values()))
+        if self._blocking_records:
+            _, first_error = next(iter(self._blocking_records.values()))
             raise first_error
 
-    def _limit_to_stops(
+    def _limit_offsets(
         self, offsets: Mapping[TopicPartition, OffsetAndMetadata]
     ) -> dict[TopicPartition, OffsetAndMetadata]:
-        """Return these offsets, but none behind a record at which its partition must stop."""
+        """Return these offsets, but none that passes a blocking record.
+
+        That is a record whose result was rejected, and which could get neither a retry nor a dead letter. The offset of
+        its partition is lowered to it. If the commit's metadata would then be wrong, the partition is left out, and its
+        last commit stays.
+        """
         limited = dict(offsets)
-        for partition, (stop_offset, _) in self._stops.items():
+        for partition, (stop_offset, _) in self._blocking_records.items():
             commit = offsets.get(partition)
             is_out_of_order = self._was_ahead(partition)
             if commit is None or (commit.offset <= stop_offset and not is_out_of_order):
                 continue
-            # What it says of other records fits no other offset, so the last commit stays.
+            # The metadata lists records that are done out of order, or events that were skipped, for this offset only.
             ledger = skipped_events.parse_ledger(commit.metadata)
             if is_out_of_order or ledger.has_skips:
                 del limited[partition]
@@ -365,13 +371,16 @@ class ResultBuffer:
         return limited
 
     async def _fail_sources(self, finished: list[Finished], rejected: RejectedRecords) -> None:
-        """Fail the records whose results were rejected. If that raises, note that their partition stops at them."""
+        """Replace each rejected result by a retry or dead letter of the handled record that it comes from.
+
+        If that raises, the record blocks its partition: no commit passes it, so later records there are left alone.
+        """
         for partition, offset, results in finished:
             error = results.find_error(rejected)
             source = results.source
             if error is None or source is None or not self._is_buffered(partition, offset, results):
                 continue
-            if partition in self._stops and offset >= self._stops[partition][0]:
+            if partition in self._blocking_records and offset >= self._blocking_records[partition][0]:
                 continue
             results_by_offset = self._results[partition]
             try:
@@ -380,15 +389,15 @@ class ResultBuffer:
                 if failure is not error:
                     error.__cause__ = failure
                 if self._results.get(partition) is results_by_offset:  # the partition was not lost meanwhile
-                    self._stops[partition] = source.records[0].offset, error
+                    self._blocking_records[partition] = source.records[0].offset, error
 
     def _list_finished(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> list[Finished]:
-        """Return the results of all records that these commits pass or note as done, in order."""
+        """Return the results of the records before these offsets, or listed as done in their metadata, in order."""
         finished: list[Finished] = []
         for partition, commit in offsets.items():
-            is_noted = self._noted[partition]
+            is_done = self._done_after_offset[partition]
             for offset, results in sorted(self._results.get(partition, {}).items()):
-                if offset < commit.offset or is_noted(offset, results.record_key):
+                if offset < commit.offset or is_done(offset, results.record_key):
                     finished.append((partition, offset, results))
         return finished
 
@@ -398,7 +407,7 @@ class ResultBuffer:
         Delayed jobs are stored first, because they cannot be part of a transaction. Then records and offsets are
         committed together. Raises `KafkaError` if a partition was lost in between.
         """
-        if not offsets and self._stops:
+        if not offsets and self._blocking_records:  # `_limit_offsets` has left out all partitions
             return
         finished = self._list_finished(offsets)
         for _, _, results in finished:
@@ -433,8 +442,8 @@ class ResultBuffer:
     def forget(self, partition: TopicPartition) -> None:
         """Discard the results of a partition that another member owns now."""
         self._results.pop(partition, None)
-        self._stops.pop(partition, None)
-        self._forgotten_count += 1
+        self._blocking_records.pop(partition, None)
+        self._lost_partition_count += 1
         self._space_freed.set()
 
     async def close(self) -> None:

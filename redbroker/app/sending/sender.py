@@ -204,8 +204,8 @@ class Sender:
         it. It returns whether another record is about to follow. It is not called if the record first has to wait for
         space or for its topic, or joins a transaction.
 
-        With `is_of_call`, and as `waits_without_limit` says, it waits for Redis without a time limit, apart from
-        `refusal_limit_s`.
+        `is_of_call` says that it is sent for a handler or job. Then, and as `waits_without_limit` says, it waits for
+        Redis without a time limit, apart from `refusal_limit_s`.
 
         If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record cannot be stored,
         and RuntimeError if the app does not run.
@@ -268,10 +268,11 @@ class Sender:
         start: StartTime | None,
     ) -> Awaitable[Sent]:
         """Return the send of a record, which ends early if `refusal_limit_s` applies."""
+        # A handler or job has a producer without time limits. But the user's limit holds while Redis refuses a send.
         if self.refusal_limit_s != math.inf and self.calls.has_no_limit():
             record = ProducerRecord(topic, value, key, headers, partition, timestamp_ms)
             return producer._send_unless_refused(record, self.config.delivery_timeout_ms, can_give_up_send, start)
-        if start is not None:
+        if start is not None:  # a delayed event
             return producer._send_later(ProducerRecord(topic, value, key, headers, partition), start)
         return producer.send(topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp_ms)
 
@@ -304,7 +305,7 @@ class Sender:
         start: StartTime | None = None,
     ) -> EncodedRecord:
         """Check and return a record of bytes, to store it later. Raises `DeliveryError` if the topic rejects it."""
-        if self.late_start is not None:
+        if self.late_start is not None:  # the app has started without Redis, and has not connected yet
             await self._hold_until_started(ProducerRecord(topic, value, key, headers, partition, timestamp_ms))
         producer = await self._prepare_producer(topic)
         if start is not None:
@@ -364,6 +365,7 @@ class Sender:
         """Return the caller's producer, after creating `topic` again if it is one of the app and was deleted.
 
         Raises RuntimeError if the app does not run.
+        Sends for a handler or job (`is_of_call`, or one runs now) get `call_producer`, which has no time limits.
         """
         instance = self.instance
         if instance is None:

@@ -29,7 +29,7 @@ class TimeLimit:
         self._left_s: float | None = None  # while the timer stands still
         self._pause_count = 0
         self._send_count = 0
-        self._slow_send: asyncio.TimerHandle | None = None
+        self._pause_timer: asyncio.TimerHandle | None = None
         self._is_paused_by_send = False
 
     def expired(self) -> bool:
@@ -52,25 +52,29 @@ class TimeLimit:
             self._left_s = None
 
     def count_sends(self, change: int) -> None:
-        """Note that a send begins (1) or ends (-1). While sends are stuck, the timer stops. It is thread-safe."""
+        """Note that a send begins (1) or ends (-1). It is thread-safe.
+
+        If sends run and none ends for `_send_s`, they wait for the storage, so the limit pauses until one ends.
+        """
         if get_running_loop_or_none() is not self._loop:
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 self._loop.call_soon_threadsafe(self.count_sends, change)
             return
         self._send_count = max(0, self._send_count + change)  # a send may have begun before this limit
         if change < 0:
-            self._note_send_end()
-        if self._send_count and self._slow_send is None:
-            self._slow_send = self._loop.call_later(self._send_s, self._pause_for_send)
+            self._cancel_send_pause()
+        if self._send_count and self._pause_timer is None:
+            self._pause_timer = self._loop.call_later(self._send_s, self._pause_for_send)
 
     def _pause_for_send(self) -> None:
         self._is_paused_by_send = True
         self.pause()
 
-    def _note_send_end(self) -> None:
-        if self._slow_send is not None:
-            self._slow_send.cancel()
-            self._slow_send = None
+    def _cancel_send_pause(self) -> None:
+        """Cancel the pause that a slow send would begin, or end the one that it has begun."""
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
+            self._pause_timer = None
         if self._is_paused_by_send:
             self._is_paused_by_send = False
             self.resume()

@@ -60,11 +60,11 @@ class Watch:
         has_ended = instance is not self._earlier_instance and instance.supervisor.ended.is_set()
         if (self._has_started or has_ended) and not instance.is_running:
             return State("stopping")
-        if blocked_s > LATE_S:
+        if blocked_s > LATE_S:  # the event loop takes no samples. After the session timeout, its groups remove it
             return State("blocked", is_alive=blocked_s < self._session_s)
         if not self._has_started:
             return State("starting")
-        if self.health["waiting"]:
+        if self.health["waiting"]:  # it has started without Redis, and has not connected yet
             return State("waiting")
         if self._sampled_s - self._redis_replied_s > LATE_S:
             return State("unreachable")
