@@ -50,8 +50,11 @@ class Assignment:
         self._topic_ids_at_subscription: frozenset[UUID] | None = None
         """IDs of the topics that existed when the consumer subscribed. Newer topics are read from their start."""
 
-    def note_subscription(self) -> None:
-        """Remember which topics exist now. If an outage has prevented their first listing, that is done later."""
+    def remember_existing_topics(self) -> None:
+        """Remember which topics exist at the subscription, because newer ones are read from their start.
+
+        If an outage has prevented their first listing, `add` calls this again.
+        """
         assert self.topics is not None
         self._awaits_topic_list = not self.topics.is_listed
         if self.topics.is_listed:
@@ -63,7 +66,7 @@ class Assignment:
         A topic that was created after the subscription is marked to be read from its start.
         """
         if self._awaits_topic_list and self.topics is not None:
-            self.note_subscription()
+            self.remember_existing_topics()
         for partition in sorted(partitions):
             topic = self.topics.get(partition.topic) if self.topics is not None else None
             state = PartitionState(partition, topic)

@@ -174,13 +174,16 @@ class Commits:
         self.last_error = error
 
     def count_truncation(self, partition: TopicPartition, lost_epoch: int, end_offset: int) -> None:
-        """Count a truncation once. It is found again if reading restarts at a commit behind it."""
+        """Count a truncation of the log once, although it is found again if reading restarts at a commit after it."""
         if self._last_truncations.get(partition) != (lost_epoch, end_offset):
             self._last_truncations[partition] = (lost_epoch, end_offset)
             self.reruns["truncation"] += 1
 
     def list_due_steps(self, done_offsets: Mapping[TopicPartition, int]) -> list[DueStep]:
-        """Return the step `commit` for each partition whose records are done up to an offset that is not committed."""
+        """Return the step `commit` for each partition whose records are done up to an offset that is not committed.
+
+        The check for stalls reports a step if its `confirmed_offset` stays the same for too long.
+        """
         due_steps = []
         for partition, offset in done_offsets.items():
             state = self._partitions.get(partition)
@@ -239,7 +242,8 @@ class Commits:
     async def fetch_start_offsets(self, partitions: list[TopicPartition]) -> dict[TopicPartition, Committed]:
         """Return the committed offsets where reading starts. Without a group, there are none.
 
-        With `read_committed`, an offset is `UNSTABLE` while an open transaction may still change it.
+        With `read_committed`, an offset is `UNSTABLE` while an open transaction may still change it. If `lost` watches
+        for commits that a failover has lost, it reports those among these partitions.
         """
         if self._config.group_id is None:
             return dict.fromkeys(partitions, NO_COMMIT)
@@ -289,13 +293,18 @@ class Commits:
         """
         offset = done_offset
         if state := self._partitions.get(partition):
+            # Each reset has moved the partition to `position`, after the records below `polled_end_offset` were polled.
             for polled_end_offset, position in state.resets.items():
                 if offset >= polled_end_offset:
                     offset = max(offset, position)
         return offset
 
     def forget_committed_resets(self, partition: TopicPartition, committed_offset: int) -> None:
-        """Forget the resets of a partition that a commit of this offset has covered."""
+        """Forget the resets of a partition that a commit of this offset has covered.
+
+        A reset is a jump to a position that does not come from a commit, but for example from `auto_offset_reset`. It
+        is kept in `state.resets` until that position, or a later one, is committed.
+        """
         state = self._partitions.get(partition)
         if state is None:
             return
@@ -339,7 +348,11 @@ class Commits:
         return [state for state in self._partitions.values() if not self.is_deleted(state.topic)]
 
     def build_commit(self, partition: TopicPartition, offset: OffsetAndMetadata) -> Commit:
-        """Return what the engine needs to commit an offset. Redis rejects it if it would hide a lost commit."""
+        """Return what the engine needs to commit an offset.
+
+        If `lost` watches for commits that a failover has lost, it includes the last offset that was stored for certain.
+        Redis rejects the commit if it now has a lower one, because the commit would hide that loss.
+        """
         state = self._partitions.get(partition)
         previous_offset = UNKNOWN
         if state is not None and self.lost is not None:
@@ -382,8 +395,8 @@ class Commits:
         """Commit offsets, except those of deleted topics, and note them in the states of their partitions.
 
         It retries while Redis is unreachable, or if the member epoch has just changed. Raises KafkaError if a member
-        has lost one of the partitions, if an offset is rejected, or after the last retry. A commit that
-        `replaces_lost` ones is not rejected for hiding their loss.
+        has lost one of the partitions, if an offset is rejected, or after the last retry. Redis rejects a commit if a
+        failover has lost the `previous_offset`. `replaces_lost` turns that check off, to repeat such a lost commit.
         """
         group = self._group
         commits = [

@@ -105,7 +105,7 @@ class Consumer:
         if self._open_engine is not None:
             raise RuntimeError("This consumer is open already.")
         preload_for_reading()
-        if self._shared:
+        if self._shared:  # the caller has passed the connection, and opens and closes it
             await self._connection._wait_until_shareable()
         else:
             await self._stack.enter_async_context(self._connection)
@@ -120,6 +120,7 @@ class Consumer:
         self._open_engine = engine
         self._assignment.topics = engine.topics
         keep_freed_memory(self.config.prefetch_bytes)
+        # If `auto_offset_reset` skips records, the fetcher logs that: as a warning, unless the group is new.
         logs_skipped_records = self.config.group_id is not None and self.config._reset_skips_records
         self._open_fetcher = Fetcher(
             engine,
@@ -212,11 +213,11 @@ class Consumer:
         self._topics = validate_topics(topics)
         self._pattern = pattern
         self._assignment.listener = listener or self._assignment.listener
-        if self._open_engine is None:
+        if self._open_engine is None:  # `__aenter__` calls this again
             return
         if self.membership is not None or "membership" in self._tasks:
             raise RuntimeError("This consumer is subscribed already. Fix: `await consumer.unsubscribe()` first.")
-        self._assignment.note_subscription()
+        self._assignment.remember_existing_topics()
         if self.config.group_id is None:
             if pattern:
                 raise KafkaError(ErrorCode.INVALID_GROUP_ID, "A pattern needs a group. Fix: set group_id.")
@@ -238,6 +239,7 @@ class Consumer:
             label=self._label,
         )
         self.commits.membership = self.membership
+        # An app's handlers set these options, to notice and repair what a failover has lost: records or commits.
         self._fetcher.forget_position = self.commits.forget_position
         if self.commits.restarts_after_truncation:
             self._fetcher.reassign = self.membership.reassign
@@ -531,7 +533,7 @@ class Consumer:
             raise KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{offset} is not an offset. Fix: seek to 0 or more.")
         for state in self._prepare_seek((partition,)):
             state.seek(offset, leader_epoch)
-            state.polled_end_offset = offset
+            state.polled_end_offset = offset  # the records before it count as polled
         self._wake()
 
     async def seek_to_beginning(self, *partitions: TopicPartition) -> None:
@@ -668,7 +670,7 @@ class Consumer:
         return all(state.has_position for state in self._partitions.values())
 
     def _list_due_steps(self) -> list[DueStep]:
-        """Return the heartbeats and reads that should succeed now."""
+        """Return the heartbeats and reads that should succeed now, for the check that reports stalls."""
         due_steps = []
         if self.membership is not None:
             due_steps += self.membership.list_due_steps()

@@ -62,7 +62,7 @@ def decode_batch(
         if config.undecodable == "raise":
             return [], position, broken
         skipped[partition.topic] += end_offset - max(stored.base_offset, position)
-        (troubles or Troubles()).note(
+        (troubles or Troubles()).note(  # logs the line, and puts it on the service's list of problems
             TroubleKey(Owner(config.group_id or "", partition.topic), "broken batches"),
             "skipped",
             Line(log, logging.ERROR, "A batch cannot be decoded and is skipped: %s", broken, exc_info=broken),

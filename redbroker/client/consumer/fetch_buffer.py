@@ -214,12 +214,15 @@ class FetchBuffer:
         self._in_progress.add(state)
 
     def finish_polled(self) -> None:
-        """Mark all polled records as finished, so that automatic commits include them, and set `finished`."""
+        """Mark all polled records as finished, so that automatic commits include them.
+
+        The event `finished` wakes a revocation that waits for these records.
+        """
         self.sync_position()
         self._first_iterated_index = self.index
         if self.index == len(self.records):
             self._drop_records()
-        for state in self._in_progress:
+        for state in self._in_progress:  # the partitions with polled records that were not finished yet
             state.finished_offset = state.position
         if self._in_progress:
             self._in_progress.clear()

@@ -69,7 +69,7 @@ class ResetExceptions(Protocol):
         """Return whether a partition without a commit is newer than the group, which then begins at its offset 0."""
 
     def was_held_up(self, partition: TopicPartition, log_start_offset: int) -> bool:
-        """Return whether the position was deleted because a record has waited. Reading continues at the log start."""
+        """Return whether the position was deleted while a record waited, as for a retry, and held back the commit."""
 
 
 class Fetcher:
@@ -102,7 +102,7 @@ class Fetcher:
         self._discard = discard
         self._count_truncation = count_truncation
         self._fetches = engine.log.create_fetches()
-        self._first_topic_ids = {name: topic.id for name, topic in engine.topics.all().items()}
+        self._topic_ids_at_start = {name: topic.id for name, topic in engine.topics.all().items()}
         self.in_group = False
         self.reassign: Callable[[TopicPartition], None] | None = None
         """If set, it is called for a partition whose log has lost polled records, and the fetcher does not go back."""
@@ -145,7 +145,8 @@ class Fetcher:
     def list_due_steps(self) -> list[DueStep]:
         """Return the step `read` for each partition that is not paused, and whose records the caller has polled.
 
-        Such a partition is read at least every `WAIT_S`. While others fill the whole buffer, no read is due.
+        The check for stalls reports a step whose `read_count` stands still: such a partition is read at least every
+        `WAIT_S`. While others fill the whole buffer, no read is due.
         """
         states = self._partitions.values()
         if sum(state.buffered_bytes for state in states) >= self._config.prefetch_bytes:
@@ -181,22 +182,23 @@ class Fetcher:
         ]
         if not states:
             return
-        self._mover_duties.changed.set()  # these partitions are new
+        self._mover_duties.changed.set()  # they may be new, and this process appends their delayed events when due
         existing = [state for state in states if self._resolve_topic(state)]
         versions = [state.version for state in existing]  # a seek changes the version
-        without_reset = [
+        starting_at_commit = [  # the others go where the caller has sought: to the start, the end or a time
             state.partition for state in existing if state.reset_to is None and state.reset_time_ms is None
         ]
         try:
-            committed = await self._fetch_committed(without_reset) if without_reset else {}
-            # Ask before any of these positions is known, and so can be committed.
+            committed = await self._fetch_committed(starting_at_commit) if starting_at_commit else {}
+            # Without a commit, `auto_offset_reset` may skip records, which is expected only in a new group. Ask now:
+            # once these positions are known, they can be committed, and the group no longer looks new.
             is_group_new = True
             if self._check_group_is_new is not None and any(commit.offset < 0 for commit in committed.values()):
                 is_group_new = await self._check_group_is_new()
             if not is_group_new and self.reset_exceptions is not None:
-                await self.reset_exceptions.load()
+                await self.reset_exceptions.load()  # which partitions are newer than the group, and must skip nothing
         except KafkaError as error:
-            if error.code in ACCESS_ERRORS:
+            if error.code in ACCESS_ERRORS:  # a missing permission: `_retry_later` lets the next poll raise it
                 for state in existing:
                     self._retry_later(state, error)
             raise
@@ -218,7 +220,7 @@ class Fetcher:
         if committed is UNSTABLE:  # an open transaction may still change the committed offset
             self._wait_for_transaction(state)
             return
-        self._troubles.end(self._identify_wait(state))
+        self._troubles.end(self._identify_transaction_wait(state))  # if such a wait was listed as a problem, it is over
         if state.reset_time_ms is not None:
             await self._seek_to_time(state, state.reset_time_ms)
         elif state.reset_to == DEFAULT:  # the caller wants the position that `auto_offset_reset` defines
@@ -235,7 +237,8 @@ class Fetcher:
     async def _begin_without_commit(self, state: PartitionState, *, is_group_new: bool) -> None:
         """Set and remember the first position of a partition without a committed offset.
 
-        A default that the caller has set for the partition comes before `auto_offset_reset`.
+        A default that the caller has set for the partition comes before `auto_offset_reset`. So does offset 0 of a
+        partition that was added to its topic after the group began: none of its records may be skipped.
         """
         if state.from_beginning:
             await self._seek_to(state, EARLIEST)
@@ -245,10 +248,11 @@ class Fetcher:
             state.seek(0)  # and not at the log start: deleted records are then noticed as in any other partition
         else:
             has_moved = await self._apply_reset_policy(state, "there is no committed offset")
-            if has_moved and self._check_group_is_new is not None:
+            logs_skipped_records = self._check_group_is_new is not None
+            if has_moved and logs_skipped_records:
                 log_skipped_records(self._config, state, is_group_new=is_group_new)
         if state.has_position:
-            state.note_reset()
+            state.remember_uncommitted_reset()
 
     def _wait_for_transaction(self, state: PartitionState) -> None:
         """Look up a partition's position again later, because an open transaction may change its committed offset.
@@ -261,7 +265,7 @@ class Fetcher:
         )
         self._retry_later(state, KafkaError(ErrorCode.UNSTABLE_OFFSET_COMMIT, message))
         self._troubles.note(
-            self._identify_wait(state),
+            self._identify_transaction_wait(state),
             "stopped",
             Line(log, logging.WARNING, "Group %r: %s", self._config.group_id, message),
             reason=f"{state.partition} waits for the end of a transaction that changes its committed offset",
@@ -272,7 +276,7 @@ class Fetcher:
             ends_in_s=EXPLAIN_AGAIN_S,  # if the partition goes to another member
         )
 
-    def _identify_wait(self, state: PartitionState) -> TroubleKey:
+    def _identify_transaction_wait(self, state: PartitionState) -> TroubleKey:
         owner = Owner(self._config.group_id or "", state.partition.topic)
         return TroubleKey(owner, "open transaction", state.partition.partition)
 
@@ -392,7 +396,7 @@ class Fetcher:
         self._first_index = (self._first_index + 1) % len(ready)
         ready = ready[self._first_index :] + ready[: self._first_index]
         reads = self._build_reads(ready, partition_bytes)
-        versions = [state.version for state in ready]
+        versions = [state.version for state in ready]  # a seek or a discarded buffer changes the version
         results = await self._fetches.read(reads, free_bytes)
         committed = self._config.reads_committed
         empty_reads: list[tuple[Read, ReadResult | None]] = []
@@ -414,7 +418,7 @@ class Fetcher:
             else:
                 state.update_log(result, committed=committed)
                 if state.fetch_offset >= state.end_offset:  # otherwise records are missing, as from a slow bucket
-                    state.note_read()
+                    state.note_read_progress()
                 empty_reads.append((read, result))
         if changed:
             self.last_error = None
@@ -435,6 +439,7 @@ class Fetcher:
         """Wait until one of these reads may have new records, and buffer those that come with the notification.
 
         The three lists have an element for each partition. The caller gets such records before anything is read again.
+        Records that do not fit into `free_bytes`, or whose partition has had a seek, are dropped: reads fetch them.
         """
         published = await self._fetches.wait(reads, wait_s)
         for index, result in published.items():
@@ -445,7 +450,8 @@ class Fetcher:
                 self.last_error = None
                 self.arrived.set()
         if published:
-            await asyncio.sleep(0)  # with the two iterations that end a `Wakeup.wait`, these are `CALLER_ITERATIONS`
+            # Let the caller go first, for `CALLER_ITERATIONS` of the event loop. The end of `Wakeup.wait` takes two.
+            await asyncio.sleep(0)
 
     def _is_current(self, state: PartitionState, version: int) -> bool:
         """Return whether there was no seek or rebalance since a partition had this version."""
@@ -454,7 +460,7 @@ class Fetcher:
     def _buffer_result(self, state: PartitionState, result: ReadResult) -> None:
         """Add the batches of a read to the partition's buffer, without the records of aborted transactions."""
         state.update_log(result, committed=self._config.reads_committed)
-        state.note_read()
+        state.note_read_progress()
         batches = result.batches
         nbytes = result.nbytes
         if result.aborted:
@@ -530,7 +536,8 @@ class Fetcher:
         """Find a new position after a read outside of the log, once the caller has polled the buffered records.
 
         A position after the end may be the result of a failover, which is checked. Otherwise `auto_offset_reset`
-        decides, unless a waiting record has held up the partition.
+        decides, unless the records were deleted while a record waited, as for a retry, and held back the commit. Then
+        reading continues at the log start, so that no further records are skipped.
         """
         if state.position < state.fetch_offset:  # buffered records are still valid: poll them first
             self._retry_later(state)
@@ -557,7 +564,7 @@ class Fetcher:
         await self._lose_position(state, reason)
 
     def _continue_at_start(self, state: PartitionState, bounds: Bounds, reason: str) -> None:
-        """Seek to the start of the log, and log why."""
+        """Seek to the start of the log, and log why: records were deleted while one waited, as for a retry."""
         log.error(
             "%s: %s, after a record had waited. Reading continues at offset %d.",
             state.partition,
@@ -566,7 +573,7 @@ class Fetcher:
         )
         state.seek(bounds.log_start_offset, bounds.leader_epoch)
         state.update_log(bounds, committed=self._config.reads_committed)
-        state.note_reset()
+        state.remember_uncommitted_reset()
 
     async def _lose_position(self, state: PartitionState, reason: str) -> None:
         """Log why the position is invalid, seek as `auto_offset_reset` defines, and log where reading continues."""
@@ -580,7 +587,7 @@ class Fetcher:
         has_moved = await self._apply_reset_policy(state, reason)
         if not has_moved:
             return
-        state.note_reset()
+        state.remember_uncommitted_reset()
         if lost_position < state.log_start_offset < state.position:
             log.error(
                 "%s: reading continues at offset %d. The records from %d to %d still exist, and are skipped.",
@@ -619,8 +626,8 @@ class Fetcher:
                 await self._handle_deleted_topic(state)
                 return
         if not is_truncated and state.was_polled and self.check_commits is not None:
-            await self.check_commits([state.partition])
-        if state.version != version:
+            await self.check_commits([state.partition])  # the failover has kept the records, but may have lost commits
+        if state.version != version:  # a seek has set another position meanwhile
             return
         state.leader_epoch = end.leader_epoch
         if not is_truncated:
@@ -632,7 +639,7 @@ class Fetcher:
                 state.position,
             )
             state.seek(0, end.leader_epoch)
-            state.note_reset()  # its commit replaces the wrong one
+            state.remember_uncommitted_reset()  # its commit replaces the wrong one
             state.confirmed_offset = 0
             return
         self._count_truncation(state.partition, state.record_epoch, end.end_offset)
@@ -644,8 +651,10 @@ class Fetcher:
         That offset may be one of the deleted topic, whose last commit was on its way during the deletion.
         """
         assert state.topic is not None
-        is_at_commit = state.polled_end_offset < 0 and not state.was_polled and state.position == state.confirmed_offset
-        return is_at_commit and self._first_topic_ids.get(state.topic.name, state.topic.id) != state.topic.id
+        was_polled_or_sought = state.was_polled or state.polled_end_offset >= 0
+        is_at_commit = not was_polled_or_sought and state.position == state.confirmed_offset
+        has_replaced_topic = self._topic_ids_at_start.get(state.topic.name, state.topic.id) != state.topic.id
+        return is_at_commit and has_replaced_topic
 
     async def _handle_truncation(self, state: PartitionState, end: EpochEnd) -> None:
         """React to a failover that has truncated the log to `end.end_offset` (-1: unknown), before the position.
@@ -654,11 +663,11 @@ class Fetcher:
         `reassign` is set, the partition is taken away and assigned again, so that the application forgets its offsets.
         Otherwise reading continues at the truncation or, if that is unknown, where `auto_offset_reset` says.
         """
-        # A caller that has sought remembers the position, too. It can only correct that if the truncation is known.
-        is_remembered = state.was_polled or (state.polled_end_offset >= 0 and end.end_offset >= 0)
+        # Without a poll, `polled_end_offset` comes from a seek. The caller can correct that only if the end is known.
+        caller_has_position = state.was_polled or (state.polled_end_offset >= 0 and end.end_offset >= 0)
         if self._config.auto_offset_reset == "none":
             self._raise_at_poll(state, LogTruncatedError(state.partition, state.position, end.end_offset))
-        elif is_remembered and self.reassign is not None:
+        elif caller_has_position and self.reassign is not None:
             log.error(
                 "%s: a restart or failover truncated the log to offset %s, but records before offset %d were read."
                 " Reading starts again at the committed offset, or at the truncation if that is earlier.",
@@ -666,7 +675,7 @@ class Fetcher:
                 end.end_offset if end.end_offset >= 0 else "(unknown)",
                 state.position,
             )
-            state.rebalancing = True
+            state.rebalancing = True  # stops reads and polls
             self.reassign(state.partition)
         elif end.end_offset >= 0:
             log.error(
@@ -678,12 +687,13 @@ class Fetcher:
                 end.end_offset,
             )
             if self.forget_position is not None:
-                self.forget_position(state.partition)
+                self.forget_position(state.partition)  # the caller must not commit an offset from before the truncation
             state.seek(end.end_offset, end.epoch)
             state.leader_epoch = end.leader_epoch
+            # Earlier jumps of the position that still wait for their commit must not lead past the new end.
             for polled_end_offset, position in state.resets.items():
                 state.resets[polled_end_offset] = min(position, end.end_offset)
-            state.note_reset()  # without its commit, each later member would report this truncation again
+            state.remember_uncommitted_reset()  # without its commit, later members would report this truncation again
             state.confirmed_offset = min(state.confirmed_offset, end.end_offset)
         else:
             await self._lose_position(state, "a restart or failover truncated the log to an unknown offset")

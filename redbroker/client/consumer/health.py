@@ -66,7 +66,7 @@ def compute_health(
     else:
         status = "standby"
     group_error = (membership.fatal or membership.last_error) if membership else None
-    # The other partitions may not be read for a long time, so their errors can be long over.
+    # Partitions that are paused or have buffered records may not be read for long, so their errors can be outdated.
     read_errors = (state.read_error for state in partitions if state.waits_for_read)
     read_error = next(filter(None, read_errors), None)
     return Health(

@@ -42,7 +42,10 @@ class LogEnds:
             await self._refresh(outdated)
 
     def _select_outdated(self) -> list[PartitionState]:
-        """Return the partitions that were not read lately, except those for which a read waits at the end."""
+        """Return the partitions whose end offset may be outdated, because they were not read lately.
+
+        One that waits for a read is left out, because that read returns its end. But a full buffer stops all reads.
+        """
         states = self._partitions.values()
         is_buffer_full = sum(state.buffered_bytes for state in states) >= self._config.prefetch_bytes
         return [

@@ -88,12 +88,15 @@ class LostCommits:
         self._instance_id = instance_id
         self._has_transactions = has_transactions
         self._can_skip_records = can_skip_records
-        self._known: dict[TopicPartition, KnownCommit] = {}  # the last one, also of partitions that were revoked
+        self._last_commits: dict[TopicPartition, KnownCommit] = {}  # also of partitions that were revoked
         self.results = StoredResults()
 
     @property
     def _always_handles_again(self) -> bool:
-        """Whether that is right after each lost commit: results may be stored twice, or they are lost with it."""
+        """Whether the records of a lost commit are always handled again, without a look at their stored results.
+
+        Without transactions, results may be stored twice anyway. A single Redis loses them together with the commit.
+        """
         engine = self._engine()
         is_single_redis = not engine.is_remote and not require_redis(engine).storage.cluster
         return is_single_redis or not self._has_transactions
@@ -101,7 +104,7 @@ class LostCommits:
     def note_stored(self, partition: TopicPartition, position: OffsetAndMetadata) -> None:
         """Remember a commit that the group has stored."""
         if topic := self._commits.get_topic(partition):
-            self._known[partition] = KnownCommit(topic.id, position)
+            self._last_commits[partition] = KnownCommit(topic.id, position)
 
     async def run(self) -> None:
         """Check the commits of all assigned and given up partitions every `CHECK_S`, until cancelled."""
@@ -116,10 +119,11 @@ class LostCommits:
     async def check_given_up(self, leaving: Collection[TopicPartition] = ()) -> None:
         """Report the lost commits of the partitions that the member no longer has, or is `leaving`.
 
-        A loss shows only until the next owner has committed as far. If the server fails, nothing is reported.
+        That matters only with transactions: the next owner cannot know that it stores results twice. A loss shows only
+        until that owner has committed as far. If the server fails, nothing is reported.
         """
         kept = self._partitions.keys() - leaving
-        known_commits = {partition: known for partition, known in self._known.items() if partition not in kept}
+        known_commits = {partition: known for partition, known in self._last_commits.items() if partition not in kept}
         if not self._has_transactions or not known_commits:
             return
         with contextlib.suppress(KafkaError, TimeoutError):
@@ -128,12 +132,17 @@ class LostCommits:
                 stored = await self._engine().offsets.fetch(self._group, list(known_commits))
                 for partition, known in known_commits.items():
                     is_lost = await self._is_lost(partition, known, stored[partition])
-                    if is_lost and self._known.get(partition) is known:
+                    is_current = self._last_commits.get(partition) is known  # not replaced or reported during the wait
+                    if is_lost and is_current:
                         self._report(partition, known.position.offset, self._describe_rerun())
-                        del self._known[partition]
+                        del self._last_commits[partition]
 
     async def check(self, partitions: Collection[TopicPartition]) -> None:
-        """Report each of these partitions whose last commit is lost, and repair that. Raises KafkaError."""
+        """Report each of these partitions whose last commit a failover has lost, and repair that. Raises KafkaError.
+
+        It is lost if the stored offset is below one that was confirmed. A partition whose offset an open transaction
+        may still change (`UNSTABLE`) is not judged.
+        """
         states = [self._partitions[partition] for partition in partitions if partition in self._partitions]
         if not states:
             return
@@ -147,27 +156,31 @@ class LostCommits:
     async def check_start(self, stored: Mapping[TopicPartition, Committed]) -> None:
         """Report each newly assigned partition whose stored commit is before one that this member has seen.
 
-        Other members may have had it since, so reading begins at the stored commit. Raises KafkaError.
+        Nothing is repaired: other members may have had it since, so reading begins at the stored commit. Later checks
+        compare with that one. Raises KafkaError.
         """
         for partition, commit in stored.items():
-            if commit is UNSTABLE:
+            if commit is UNSTABLE:  # an open transaction may still change it, so the fetcher asks again
                 continue
-            known = self._known.get(partition)
+            known = self._last_commits.get(partition)
             if known is not None and await self._is_lost(partition, known, commit):
                 self._report(partition, known.position.offset, self._describe_rerun())
-            self._known.pop(partition, None)
+            self._last_commits.pop(partition, None)
             self.results.begin(partition, commit.offset)
             if commit.offset >= 0:
                 self.note_stored(partition, OffsetAndMetadata(commit.offset, commit.metadata, commit.leader_epoch))
 
     async def _fetch(self, partitions: list[TopicPartition]) -> dict[TopicPartition, Committed]:
-        """Return the stored commits. If a snapshot has brought back an open transaction of this member, end it."""
+        """Return the stored commits; `UNSTABLE` for each that an open transaction may still change.
+
+        If Redis has restarted from a snapshot, that can be an old transaction of this member. It is aborted first.
+        """
         engine = self._engine()
         stored = await engine.offsets.fetch(self._group, partitions, stable=True)
-        is_held_up = any(commit is UNSTABLE for commit in stored.values())
+        has_open_transaction = any(commit is UNSTABLE for commit in stored.values())
         membership = self._commits.membership
         # Brokers end such a transaction after its timeout. A member that is busy ends it with its next one.
-        if not is_held_up or engine.is_remote or membership is None or membership.transaction_lock.locked():
+        if not has_open_transaction or engine.is_remote or membership is None or membership.transaction_lock.locked():
             return stored
         async with membership.transaction_lock:
             member = self._instance_id or membership.member_id
@@ -175,7 +188,10 @@ class LostCommits:
         return await engine.offsets.fetch(self._group, partitions, stable=True)
 
     async def _is_lost(self, partition: TopicPartition, known: KnownCommit, stored: Committed) -> bool:
-        """Return whether `stored` is before `known`, although the log still has the records up to there."""
+        """Return whether `stored` is before `known`, although the log still has the records up to there.
+
+        If the topic was deleted, or its log was truncated before `known`, a lower offset is right and no lost commit.
+        """
         topic = self._commits.get_topic(partition) or self._engine().topics.get(partition.topic)
         if stored.offset >= known.position.offset or topic is None or topic.id != known.topic_id:
             return False
@@ -183,29 +199,37 @@ class LostCommits:
         return end_offset is None or end_offset >= known.position.offset
 
     async def _repair(self, state: PartitionState, lost_offset: int, stored_offset: int) -> None:
-        """Let the partition be assigned again, so that reading starts at the stored commit. Or commit again."""
+        """Report a lost commit, and let its records be handled again, by assigning the partition anew.
+
+        But if transactions have stored their results, and those are still committed, only repeat the commit.
+        """
         partition = state.partition
         handles_again = self._always_handles_again
         if not handles_again:
             are_committed = await self.results.check_committed(self._engine(), partition, stored_offset)
             if are_committed is None:
-                return  # the next check decides
+                return  # a server does not respond, so the next check decides
             handles_again = not are_committed
         membership = self._commits.membership
-        # In a rebalance, the next owner begins at the stored commit anyway. A repetition must come before that.
+        # In a rebalance, the next owner begins at the stored commit anyway. A repeated commit must come before that.
         is_left_to_next_owner = state.rebalancing and handles_again
-        is_unchanged = self._partitions.get(partition) is state and not is_left_to_next_owner
-        if membership is None or not is_unchanged or self._commits.is_deleted(state.topic):
+        is_still_assigned = self._partitions.get(partition) is state
+        if (
+            membership is None
+            or not is_still_assigned
+            or is_left_to_next_owner
+            or self._commits.is_deleted(state.topic)
+        ):
             return
         if handles_again:
             self._report(partition, lost_offset, self._describe_rerun())
-            self._known.pop(partition, None)
-            state.rebalancing = True
+            self._last_commits.pop(partition, None)
+            state.rebalancing = True  # stops reads and polls
             membership.reassign(partition)
             return
         self._report(partition, lost_offset, "The results of its records are still committed, so it is repeated.")
         async with self._commits.lock, membership.transaction_lock:
-            if known := self._known.get(partition):  # only now: a later commit may have ended during the wait
+            if known := self._last_commits.get(partition):  # only now: a later commit may have ended during the wait
                 await self._commits.commit_with_lock_held({partition: (known.position, state)}, replaces_lost=True)
 
     def _describe_rerun(self) -> str:
@@ -222,7 +246,7 @@ class LostCommits:
 
     def _report(self, partition: TopicPartition, lost_offset: int, consequence: str) -> None:
         """Log and count a lost commit, unless it makes no difference."""
-        if lost_offset == 0 and not self._can_skip_records:  # it covers no record
+        if lost_offset == 0 and not self._can_skip_records:  # without a commit, reading begins at the start, too
             return
         log.error(
             "%s: %s has lost the commit of offset %d in group %r. %s",

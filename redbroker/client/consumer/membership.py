@@ -144,7 +144,7 @@ class Membership:
         """The time until the next heartbeat."""
         settings = self._engine.groups.settings_of(self.group)
         interval_ms = self._config.heartbeat_interval_ms or settings.group_consumer_heartbeat_interval_ms
-        if not self.reconciled:
+        if not self.reconciled:  # it still waits for partitions, so it asks more often
             interval_ms = min(interval_ms, settings.group_consumer_settle_interval_ms)
         return min(interval_ms / 1000, self._session_s / 3)
 
@@ -155,8 +155,8 @@ class Membership:
 
     @property
     def is_session_overdue(self) -> bool:
-        """Whether the session may have ended: by its timeout, or because this process has seemed to be gone."""
-        if not self._confirmed_s:
+        """Whether the session may have ended: by its timeout, or because others took this process for dead."""
+        if not self._confirmed_s:  # no heartbeat has succeeded yet
             return False
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
         return silent_s > self._session_s or self._presence.may_have_lost(silent_s)
@@ -172,12 +172,15 @@ class Membership:
         return not self.reconciled and self.owned <= self.target
 
     def list_due_steps(self) -> list[DueStep]:
-        """Return the step `join` until a due heartbeat has succeeded, or while others own partitions of this member."""
+        """Return the step `join` until a due heartbeat has succeeded, or while others own partitions of this member.
+
+        The check for stalls reports a step whose `marker` stays the same for too long.
+        """
         if self._is_heartbeat_due or self._has_timed_out:
             return [DueStep("join", partition=None, marker=self._heartbeat_count, reason=self.last_error)]
         if self._waits_for_others:
             reason = "other members still own partitions of this one"
-            return [DueStep("join", partition=None, reason=reason, is_logged=False)]  # see `_explain_wait`
+            return [DueStep("join", partition=None, reason=reason, is_logged=False)]  # see `_log_wait_for_others`
         return []
 
     async def run(self) -> None:
@@ -186,8 +189,10 @@ class Membership:
         A heartbeat follows after the interval, or earlier if the group or a topic changes.
         """
         unwatch = self._engine.topics.watch(self._wakeup.wake)
+        # Until then, it waits for the session of an earlier process with the same `group_instance_id` to expire.
         instance_id_deadline_s = asyncio.get_running_loop().time() + 2 * self._session_s
-        is_static = self._config.group_instance_id is not None  # its partitions wait for its restart
+        # Presence lets members take over from a dead process early. A static member's partitions wait for its restart.
+        is_static = self._config.group_instance_id is not None
         presence_task = None if is_static else asyncio.create_task(self._presence.run())
         try:
             while self.fatal is None:
@@ -263,8 +268,9 @@ class Membership:
         self._ids_to_remove.discard(member_id)
 
     async def _remove_earlier_member(self) -> None:
-        """Leave for an earlier member that could not, and note this one in its place. Raises retriable errors.
+        """Send the request to leave for an earlier member of this consumer that could not. Raises retriable errors.
 
+        Otherwise its partitions would be blocked until its session expires. This member's id is noted for a successor.
         To join with the earlier id would not do: the group would then accept commits that are still on their way.
         """
         for member_id in self._ids_to_remove - {self.member_id}:
@@ -296,18 +302,18 @@ class Membership:
         self._confirmed_s = sent_s  # not the current time: the response may have waited for a blocked event loop
         if not was_reported and self.owned == sent_owned:  # the group now knows the current `owned`
             self._owned_reported = True
-        if self.epoch == 0:
+        if self.epoch == 0:  # this heartbeat has joined the group
             self._waits_since_s = None
             log.info("Group %r: joined as member %s.", self.group, self.member_id)
         if response.member_epoch != self.epoch:
-            self._presence.check_soon()
+            self._presence.check_soon()  # members may have joined, whose processes it must watch
         self.epoch = response.member_epoch
         self.reconciled = response.reconciled
         self.last_error = None
         if response.assigned is not None:
             await self._load_assigned_topics(response.assigned)
             self.target = response.assigned
-        self._explain_wait()
+        self._log_wait_for_others()
         self._responded.set()
         if self.target != self.owned:
             self._start_reconciling()
@@ -318,7 +324,10 @@ class Membership:
             self._reconciling = asyncio.create_task(self._reconcile())
 
     async def _load_assigned_topics(self, assigned: Partitions) -> None:
-        """Reload the topics if an assigned one is unknown. With kafka://, raise a retriable error if it still is."""
+        """Reload the topics if an assigned one is unknown. With kafka://, raise a retriable error if it still is.
+
+        Partitions that the member owns already cause no error: their topic was known, and so is deleted.
+        """
         if not self._knows_topics(assigned):
             await self._engine.topics.reload()  # another process has just created the topic
         if self._engine.is_remote and not self._knows_topics(assigned - self.owned):
@@ -365,7 +374,7 @@ class Membership:
             return True
         self._warned_s = self._confirmed_s
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
-        # The connection warns of an outage, once for all groups. If the member was removed, that is a warning, too.
+        # Warn only of a blocked event loop. An outage has the connection's warning, and a removal has its own.
         level = logging.WARNING if self._engine.pauses.was_mostly_blocked(silent_s) else logging.INFO
         log.log(
             level,
@@ -383,7 +392,7 @@ class Membership:
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
         return self._engine.pauses.explain_silence(silent_s, "run blocking code in a thread")
 
-    def _explain_wait(self) -> None:
+    def _log_wait_for_others(self) -> None:
         """Log a wait for partitions of other members: once after `MENTION_AFTER_S`, and once more as a warning."""
         if not self._waits_for_others:
             self._waits_since_s = None
@@ -449,7 +458,7 @@ class Membership:
                 self.group,
                 self._assignor,
             )
-            self._assignor = None
+            self._assignor = None  # it was only a default and not the user's setting, so join without it
         else:
             await self._lose_partitions()
             self.fatal = error

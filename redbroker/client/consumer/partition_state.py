@@ -130,7 +130,9 @@ class PartitionState:
         self.from_beginning = False  # without a committed offset, overrides `auto_offset_reset`
         self.default_offset = UNKNOWN  # where to begin without a committed offset; overrides `auto_offset_reset`
         self.default_epoch = -1  # the leader epoch of `default_offset`
-        self.resets: dict[int, int] = {}  # positions that are not committed yet, oldest first: see `note_reset`
+        self.resets: dict[
+            int, int
+        ] = {}  # positions that are not committed yet, oldest first: see `remember_uncommitted_reset`
         self.reset_to: int | None = None  # EARLIEST, LATEST or DEFAULT
         self.reset_time_ms: int | None = None
         self.error: KafkaError | None = None  # raised when the caller polls this partition
@@ -188,7 +190,7 @@ class PartitionState:
         self.leader_epoch = log.leader_epoch
         self.read_version = self.version
 
-    def note_read(self) -> None:
+    def note_read_progress(self) -> None:
         """Note that reading has made progress: batches have arrived, or the partition has no new ones."""
         self.read_count += 1
         self.read_error = None
@@ -216,13 +218,14 @@ class PartitionState:
         self.reset_to = to
         self.reset_time_ms = time_ms
 
-    def note_reset(self) -> None:
+    def remember_uncommitted_reset(self) -> None:
         """Remember the position in `resets`, because it comes from `auto_offset_reset` or a default, not from a commit.
 
-        Its key is the offset below which all records must be done before it is committed; UNKNOWN if none was polled.
+        It must be committed even if no record follows, or the next consumer could begin elsewhere. Its key is the
+        offset below which all records must be done before it is committed; UNKNOWN if none was polled.
         """
         if len(self.resets) >= RESETS_MAX:
-            self.resets.popitem()
+            self.resets.popitem()  # the newest
         self.resets[self.polled_end_offset] = self.position
 
     def clear_buffer(self) -> None:

@@ -61,9 +61,11 @@ class MemberPresence:
         self._group_epoch = 0
         self._has_joined = asyncio.Event()
         self._is_watched = False  # whether Redis may have an entry, by which others judge this member
-        self._loss_count = 0  # of its connections
-        self._lost_s: float | None = None  # when the connection was lost, until Redis knows that the member lives
-        self._returned_s = 0.0  # the end of the last long absence
+        self._disconnect_count = 0  # of its connections
+        self._disconnected_s: float | None = (
+            None  # when the connection was lost, until Redis knows that the member lives
+        )
+        self._long_absence_end_s = 0.0  # the end of the last long absence
 
     def check_soon(self) -> None:
         """Check now. Call this when the member has joined, and when it learns that others have."""
@@ -72,16 +74,24 @@ class MemberPresence:
         self._wakeup.wake()
 
     def may_have_lost(self, age_s: float) -> bool:
-        """Return whether others may have taken a session or a lock that Redis has confirmed `age_s` seconds ago."""
+        """Return whether others may have taken a session or a lock that Redis has confirmed `age_s` seconds ago.
+
+        They do that if this member's connection is closed for a grace period, of which `UNSURE_S` is half. That may be
+        so now, or may have been since the confirmation, unnoticed if the event loop was blocked.
+        """
         if age_s <= UNSURE_S or not self._is_watched:
             return False
         now_s = asyncio.get_running_loop().time()
-        if self._lost_s is not None and now_s - self._lost_s > UNSURE_S:
+        if self._disconnected_s is not None and now_s - self._disconnected_s > UNSURE_S:
             return True
-        return now_s - age_s < self._returned_s or self._pauses.was_blocked_since(now_s - age_s)
+        confirmed_s = now_s - age_s
+        return confirmed_s < self._long_absence_end_s or self._pauses.was_blocked_since(confirmed_s)
 
     async def run(self) -> None:
-        """Stay present and watch the other members, until cancelled. With an engine in memory, do nothing."""
+        """Hold a connection that shows that this member lives, and check those of the others, until cancelled.
+
+        So the work of a dead process is freed before its session expires. With an engine in memory, do nothing.
+        """
         link = self._engine.presence_link
         if link is None:
             await asyncio.Event().wait()
@@ -90,7 +100,7 @@ class MemberPresence:
 
         async def check() -> None:
             nonlocal delay_s
-            delay_s = 0.0  # for the round after a fault
+            delay_s = 0.0  # it stays so if the check raises, because `repeat_after` then backs off itself
             delay_s = await self._check_and_take_over(link)
 
         async def wait() -> None:
@@ -106,14 +116,17 @@ class MemberPresence:
     def _note_connection(self, is_open: bool) -> None:
         """Check at once after the connection has opened or closed. Either shows the others that this member lives."""
         if not is_open:
-            self._loss_count += 1
-            if self._lost_s is None:
-                self._lost_s = asyncio.get_running_loop().time()
+            self._disconnect_count += 1
+            if self._disconnected_s is None:
+                self._disconnected_s = asyncio.get_running_loop().time()
         self._absent_backoff.failures = 0
         self._wakeup.wake()
 
     async def _check_and_take_over(self, link: PresenceLink) -> float:
-        """Check once, and free the work of members that are gone. Return the time until the next check."""
+        """Check which members have no connection, and free the work of those that had none for the grace period.
+
+        Return the time until the next check, which is short while a member is absent.
+        """
         try:
             sighting = await self._check(link)
             self._suspects = observe(self._suspects, sighting, asyncio.get_running_loop().time())
@@ -121,33 +134,42 @@ class MemberPresence:
                 await link.remove_gone(self._group, self._member_id, sighting.era, gone_ids)
         except KafkaError as error:
             log.debug("Group %r: the presence of its members cannot be checked: %s", self._group, error)
-            self._suspects = Suspects()
+            self._suspects = Suspects()  # their grace periods begin again: the failure may have hit them, too
             return URGENT_CHECK_S if error.retriable else self._absent_backoff.next_delay_s()
-        if not sighting.is_present:  # for example, because a proxy hides the subscriptions
+        if not sighting.is_present:  # Redis does not see this member's own connection, for example behind a proxy
             return self._absent_backoff.next_delay_s()
         if sighting.absent_ids:
             return URGENT_CHECK_S
         return CHECK_S if sighting.has_peers else self._lone_check_s
 
     async def _check(self, link: PresenceLink) -> Sighting:
-        """Send one check, and note what it shows about this member and its group."""
-        loss_count = self._loss_count
+        """Ask Redis which members have an open connection, and return its reply. `is_present` is about this member.
+
+        Call `_on_return` if this member had none for so long that others may have taken its work, and
+        `_on_group_change` if members have joined or left.
+        """
+        disconnect_count = self._disconnect_count
         sighting = await link.check(self._group, self._member_id, list(self._suspects.absent_s))
         now_s = asyncio.get_running_loop().time()
-        if self._is_watched:
-            if self._lost_s is None:
+        if self._is_watched:  # only a member that was seen with a connection can be taken for dead
+            if self._disconnected_s is None:
                 was_absent_for_long = not sighting.is_present  # unnoticed, so it is unknown since when
             else:
-                lost_s = self._lost_s
-                was_absent_for_long = now_s - lost_s > UNSURE_S or self._pauses.was_blocked_since(lost_s - UNSURE_S)
+                disconnected_s = self._disconnected_s
+                was_absent_for_long = now_s - disconnected_s > UNSURE_S or self._pauses.was_blocked_since(
+                    disconnected_s - UNSURE_S
+                )
             if was_absent_for_long:
-                self._returned_s = now_s
+                self._long_absence_end_s = now_s
                 self._on_return()
-        if loss_count == self._loss_count:
-            self._lost_s = None
+        if (
+            disconnect_count == self._disconnect_count
+        ):  # no loss during the check, so Redis knows that this member lives
+            self._disconnected_s = None
         if sighting.is_present:
             self._is_watched = True
-            if self._on_group_change is not None and self._group_epoch not in (0, sighting.group_epoch):
+            has_group_changed = self._group_epoch not in (0, sighting.group_epoch)  # 0: this is the first one seen
+            if self._on_group_change is not None and has_group_changed:
                 self._on_group_change()
             self._group_epoch = sighting.group_epoch
         return sighting

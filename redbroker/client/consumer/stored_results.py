@@ -68,9 +68,10 @@ class StoredResults:
     async def check_committed(self, engine: ClientEngine, source: TopicPartition, stored_offset: int) -> bool | None:
         """Return whether the results of all commits of `source` after `stored_offset` are committed for certain.
 
-        Return None if a server does not respond.
+        Results are the records that those transactions have sent. A log loses only its end, so only the last one in
+        each partition is read. Return None if a server does not respond.
         """
-        if stored_offset < self._start_offsets.get(source, -1):
+        if stored_offset < self._start_offsets.get(source, -1):  # results from before the assignment are unknown
             return False
         for (topic_id, partition), last_result in list(self._by_source.get(source, {}).items()):
             topic = engine.topics.by_id(topic_id)  # None if it was deleted, with its results
@@ -94,7 +95,7 @@ async def _check_result(engine: ClientEngine, read: Read, producer: ProducerEpoc
             return None if result.retriable else False
         if result.batches:
             return _begins_with_result(result, producer)
-        if result.high_watermark <= read.offset:
+        if result.high_watermark <= read.offset:  # the log has lost it
             return False
         await asyncio.sleep(POLL_S)
     return False
@@ -106,4 +107,5 @@ def _begins_with_result(result: ReadResult, producer: ProducerEpoch) -> bool:
     [visible] = hide_aborted([stored], result.aborted)
     header = read_header(stored.batch)
     is_own = (header.producer_id, header.producer_epoch) == producer
-    return is_own and not header.control and visible == stored
+    is_aborted = visible != stored  # `hide_aborted` has removed its records
+    return is_own and not header.control and not is_aborted

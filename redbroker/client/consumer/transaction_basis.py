@@ -55,7 +55,11 @@ class TransactionBasis:
                 self._positions.append(ReadPosition(state, state.topic, state.position, state.record_epoch))
 
     async def find_loss(self, engine: ClientEngine, *, checks_commits: bool) -> KafkaError | None:
-        """Return why the transaction must not be committed, or None. For a loss, the code is FENCED_MEMBER_EPOCH."""
+        """Return why the transaction must not be committed, or None. For a loss, the code is FENCED_MEMBER_EPOCH.
+
+        A failover may have lost the records that it was made from. With `checks_commits`, an earlier commit of the
+        member that is no longer stored counts, too. An error that prevents the check is returned as it is.
+        """
         try:
             self._truncated = await self._find_truncated(engine)
         except KafkaError as error:
@@ -76,7 +80,8 @@ class TransactionBasis:
     async def repair_truncations(self) -> None:
         """Report the truncations that `find_loss` has found, and let their partitions begin again. Raises KafkaError.
 
-        The fetcher may not notice them for a long time, because it does not read a paused partition.
+        The fetcher may not notice them for a long time, because it does not read a paused partition. Partitions that
+        are in a rebalance, or no longer assigned, begin again anyway.
         """
         check_truncation = self._commits.check_truncation
         for state in self._truncated:
@@ -102,6 +107,6 @@ class TransactionBasis:
             if isinstance(end, KafkaError):
                 if end.code is ErrorCode.FENCED_LEADER_EPOCH:
                     raise end
-            elif 0 <= end.end_offset < position.offset:
+            elif 0 <= end.end_offset < position.offset:  # -1: the log does not know that epoch
                 truncated.append(position.state)
         return truncated

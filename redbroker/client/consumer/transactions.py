@@ -62,7 +62,7 @@ class MemberTransactions:
         self._random_id = str(uuid4())
         self._session: TransactionalSession | None = None
         # The last attempt may have failed because commits are lost. Then the next one checks those of all partitions.
-        self._has_failed = False
+        self._has_last_attempt_failed = False
         self._last_producer = NO_PRODUCER  # the producer id and epoch of the last attempt
 
     @property
@@ -97,10 +97,12 @@ class MemberTransactions:
         basis = None
         try:
             async with membership.transaction_lock:
+                # `lost_commits` is set if the consumer watches for what a failover loses. `basis` then stops the
+                # transaction if its input records or earlier commits are lost, and `results` remembers its output.
                 if lost_commits is not None:
                     basis = TransactionBasis(self._group, self._consumer_commits, offsets)
                 await self._commit(records, offsets, member_id, epoch, basis=basis, before_commit=before_commit)
-                self._has_failed = False
+                self._has_last_attempt_failed = False
                 self._consumer_commits.note_confirmed(offsets)
                 if lost_commits is not None and self._session is not None:
                     lost_commits.results.note(offsets, self._session.state.end_offsets, self._last_producer)
@@ -125,7 +127,8 @@ class MemberTransactions:
     ) -> None:
         """Repeat the transaction until it is committed, or until it fails with an error that a repetition cannot solve.
 
-        If the response to a commit is lost, the outcome is looked up first, so that nothing is stored twice.
+        If the response to a commit is lost, the outcome is looked up first, so that nothing is stored twice. With a
+        `basis`, an attempt fails if a failover has lost the records that were read, or earlier commits of the member.
         """
         topics = {partition: self._consumer_commits.get_topic(partition) for partition in offsets}
         # Only once: if the member loses a partition between two attempts, it forgets what it has committed before.
@@ -143,7 +146,8 @@ class MemberTransactions:
             return GroupOffsets(self._group, commits, member_id, epoch, self._instance_id)
 
         transactional_id = transactional_id_of(self._group, self._instance_id or member_id or self._random_id)
-        session = self._producer.sessions.get(transactional_id, lasting=self._instance_id is not None)
+        is_static = self._instance_id is not None  # it will use the same transactional id after a restart
+        session = self._producer.sessions.get(transactional_id, lasting=is_static)
         self._session = session  # keeps it alive: the producer has only a weak reference to it
         undecided = False  # whether an earlier attempt of this call has sent a commit whose outcome is unknown
         backoff = Backoff(REPEAT_S)
@@ -155,16 +159,16 @@ class MemberTransactions:
                 if not records and not group_offsets.commits:
                     return
                 if basis is not None:
-                    check = partial(basis.find_loss, session.state.engine, checks_commits=self._has_failed)
+                    check = partial(basis.find_loss, session.state.engine, checks_commits=self._has_last_attempt_failed)
                     group_offsets = group_offsets._replace(find_obstacle=check)
                 await self._store(session, records, group_offsets, before_commit)
                 return
             except Aborted as error:
-                self._has_failed = True
+                self._has_last_attempt_failed = True
                 self._consumer_commits.note_failure("aborted_transaction", error)
                 log.info("Group %r: a transaction is repeated: %s", self._group, error)
             except KafkaError as error:
-                self._has_failed = True
+                self._has_last_attempt_failed = True
                 self._consumer_commits.note_failure("failed_commit", error)
                 undecided = session.undecided
                 if not undecided and error.code is not ErrorCode.REQUEST_TIMED_OUT:
@@ -179,7 +183,10 @@ class MemberTransactions:
         offsets: GroupOffsets,
         before_commit: BeforeCommit | None,
     ) -> None:
-        """Make one attempt: begin a transaction, send the records as space allows, and commit with the offsets."""
+        """Make one attempt: begin a transaction, send the records as space allows, and commit with the offsets.
+
+        If topics reject records, at once or when they are stored, it raises `RejectedRecords` with the error of each.
+        """
         deliveries = []
         rejections: dict[int, DeliveryError] = {}  # by the index of the record
         await session.begin(offsets.group)

@@ -215,13 +215,13 @@ class WorkSource:
             )
 
     def _rewind(self) -> None:
-        """Read the records of this work again, in the partitions that this consumer still has."""
+        """Seek back to the records of this work, in the partitions that this consumer still has, and allow polls."""
         for state, (start_offset, end) in self._polled.items():
             if self._partitions.get(state.partition) is state:
                 self._buffer.forget(state)
                 state.seek(start_offset, end.leader_epoch)
         self._commits.in_transaction = False
-        self._buffer.finished.set()
+        self._buffer.finished.set()  # a revocation may wait for these records
         self._wake()
 
     async def close(self) -> None:

@@ -60,7 +60,7 @@ class Batch:
         self.encoded = b""
         self.nbytes = 0
         self.values: list[bytes | None] = []
-        self._keys: list[bytes | None] | None = None
+        self._keys: list[bytes | None] | None = None  # None while each record has a value and nothing else
         self._headers: dict[int, EncodedHeaders] = {}
 
     def __len__(self) -> int:

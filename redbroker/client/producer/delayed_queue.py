@@ -74,11 +74,15 @@ class DelayedQueue(PartitionQueue):
         # With acks=0, a sender would not learn that its broker has no delayed events.
         self._config = state.config.model_copy(update={"max_in_flight": 1, "acks": state.config.acks or 1})
         self._producer_id = NO_PRODUCER
+        # The partition recognises a repeated call by this random id and the events' numbers, not by a producer id.
         self._sender = secrets.randbits(SENDER_BITS)
         self._sequence = 1
 
     def add_event(self, record: ProducerRecord, nbytes: int, start: StartTime) -> Delivery:
-        """Add an encoded event to the next call, and return its `Delivery`. Raises DeliveryError if it is invalid."""
+        """Add an encoded record that is due at `start` to the open batch, and return its `Delivery`.
+
+        Raises DeliveryError if it is invalid. A batch with `EVENTS_PER_CALL_MAX` events is closed and sent.
+        """
         now_ms = self._state.clock.now_ms()
         check_record(self.topic, record, nbytes, now_ms)
         delivery = self.add(
@@ -103,7 +107,7 @@ class DelayedQueue(PartitionQueue):
             self._sequence += len(batch)
 
     async def _try_store(self, batch: EventBatch) -> Appended | KafkaError:
-        """Make one call. An error is returned, not raised."""
+        """Make one attempt to store the events. An error is returned, not raised. `STORED` has no offsets yet."""
         try:
             await self._store(batch)
         except KafkaError as error:
@@ -113,6 +117,10 @@ class DelayedQueue(PartitionQueue):
         return STORED
 
     async def _store(self, batch: EventBatch, transaction: tuple[str, ProducerEpoch] | None = None) -> None:
+        """Store the events until they are due, in the `transaction` (its id and epoch) if there is one.
+
+        The partition ignores a repeated call: its `number`, that of the last event, is not new for this `sender`.
+        """
         events = []
         for index, start in enumerate(batch.starts):
             encoded = self._encode_event(batch.get_record(index))
@@ -150,7 +158,7 @@ class TransactionalDelayedQueue(DelayedQueue):
     _transaction = 0  # `begun_count` of the transaction of the last call
 
     def send_due(self, lingered: bool = False) -> None:
-        if self._transaction != self._state.begun_count:
+        if self._transaction != self._state.begun_count:  # a new transaction has begun since the last call
             self._transaction = self._state.begun_count
             self._failure = None  # an abort has cancelled the retry that would have cleared it
         super().send_due(lingered)
@@ -158,8 +166,8 @@ class TransactionalDelayedQueue(DelayedQueue):
     async def _store(self, batch: EventBatch, transaction: tuple[str, ProducerEpoch] | None = None) -> None:
         """Store the events in the open transaction.
 
-        The partition joins first. Then an abort changes the producer's epoch, so that a call which is still under way
-        cannot add its events to the next transaction.
+        The partition is added to the transaction first. Then an abort changes the producer's epoch, so that a call
+        which is still under way cannot add its events to the next transaction. An abort also makes the batch `done`.
         """
         state = self._state
         producer = state.producer

@@ -224,7 +224,10 @@ class BatchResult:
         source.watch(index, self)
 
     def locate(self, index: int) -> tuple[BatchResult, int]:
-        """Return the result of the batch that has a record now, and its index there. Usually it is this one."""
+        """Return the result of the batch that has a record now, and its index there. Usually it is this one.
+
+        It is another one if the record got this result as a placeholder before it was in a batch, or after a split.
+        """
         if self._source is not None:
             source, source_index = self._source
             return source.locate(source_index)
@@ -279,7 +282,7 @@ class BatchResult:
             self.fail(other._error, columns)
 
     def _finish(self) -> None:
-        """Mark the batch as done, and notify all watchers."""
+        """Mark the batch as done, and notify all watchers. If it is a half of a split batch, that may be done, too."""
         self.done = True
         watchers = self._watchers
         self._watchers = None
@@ -342,13 +345,17 @@ class BatchResult:
         return waiter
 
     def is_watched(self, index: int) -> bool:
-        """Return whether a task or a callback waits for the record at `index`, and so learns its outcome."""
+        """Return whether a task or a callback waits for the record at `index`, and so learns its outcome.
+
+        It may also wait at a placeholder result that will copy this outcome, or at the batch that was split into this
+        one and another (`_whole`).
+        """
         watching = (self._watchers or {}).get(index, [])
         for watcher in watching if isinstance(watching, list) else [watching]:
             if isinstance(watcher, BatchResult):
                 if watcher.is_watched(0):
                     return True
-            elif isinstance(watcher, tuple) or not watcher.done():
+            elif isinstance(watcher, tuple) or not watcher.done():  # a callback, or a future that is not cancelled
                 return True
         if self._whole is None:
             return False
@@ -372,7 +379,7 @@ class BatchResult:
 
     def get_sent(self, index: int) -> Sent:
         """Return where a record is stored. Call it only after `complete`."""
-        if self._halves is not None:
+        if self._halves is not None:  # the batch was split
             half, half_index = self.locate(index)
             return half.get_sent(half_index)
         offset = -1 if self._base_offset < 0 else self._base_offset + index
@@ -380,7 +387,7 @@ class BatchResult:
 
     def make_error(self, index: int) -> DeliveryError | None:
         """Return a new `DeliveryError` that carries the record at `index`; None if that has not failed."""
-        if self._halves is not None:
+        if self._halves is not None:  # the batch was split
             half, half_index = self.locate(index)
             return half.make_error(half_index)
         if self._error is None:

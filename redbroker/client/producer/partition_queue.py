@@ -182,7 +182,10 @@ class ProducerState:
                 queue.send_due()
 
     def _check_gathering(self, topic: str) -> None:
-        """Stop gathering if its time is over, or if no record has come during a pause. Otherwise check again later."""
+        """Send the batches that `gather` holds back, if its time is over or no record has come for `GATHER_PAUSE_S`.
+
+        Otherwise check again: in the next iteration of the event loop while records come, and else after that pause.
+        """
         gathering = self.gathering[topic]
         loop = asyncio.get_running_loop()
         if time.monotonic() >= gathering.until_s or (gathering.has_paused and not gathering.has_grown):
@@ -195,7 +198,10 @@ class ProducerState:
         gathering.has_grown = False
 
     def withdraw_if_refused(self, delivery: Delivery, limit_ms: int) -> None:
-        """Fail a record, and raise its `DeliveryError`, if it is certainly not stored and its partition is refused."""
+        """Fail a record, and raise its `DeliveryError`, if it is certainly not stored and its server refuses writes.
+
+        A full server does that, for example. `limit_ms` is only for the message.
+        """
         result, index = delivery
         own_result, _ = result.locate(index)
         batch = next((batch for batch in self.incomplete if batch.result is own_result), None)
@@ -313,7 +319,7 @@ class PartitionQueue:
         if not self._has_expiry_timer:
             self._has_expiry_timer = True
             loop.call_later(timeout_s, self._check_deadlines)
-        if not config.linger_ms or state.flushes:
+        if not config.linger_ms or state.flushes:  # during a flush, no batch lingers
             loop.call_soon(self.send_due)
         if config.linger_ms:
             loop.call_later(config.linger_ms / 1000, self._end_linger, batch)
@@ -338,7 +344,7 @@ class PartitionQueue:
         The window limits the bytes of this topic that are in flight to one master. The open batch, which still accepts
         records, is sent during a flush, or when nothing is in flight and it has waited for `linger_ms`. With
         `lingered`, that wait counts as over. Nothing is sent while the queue is throttled or recovers from a failure,
-        or while a process that was idle catches up.
+        or while a process that was idle reads the state of the servers again.
         """
         if self._failure is not None or self._throttled or not self._queue:
             return
@@ -352,7 +358,7 @@ class PartitionQueue:
         state = self._state
         config = self._config
         if self._producer_id is None:
-            self._producer_id = state.engine.producer_ids.take(self.topic, self.partition)
+            self._producer_id = state.engine.producer_ids.take(self.topic, self.partition)  # None: it needs a request
         if self._producer_id is None:
             self._failure = self._make_timeout_error()  # holds back all batches until the id has arrived
             state.retries.start(self._renew_id())
@@ -371,7 +377,8 @@ class PartitionQueue:
                 if not self._is_open_batch_due(batch, lingered):
                     return
                 self._close(batch)
-            # The partition may have another master by now. That is of no account for the producer's only batch.
+            # The partition may have another master by now, and so another window. The producer's only batch competes
+            # with none, so it skips the look-up if an earlier batch has made one.
             if not self._in_flight and (len(state.incomplete) > 1 or not self._stored_count):
                 self._window = self._find_window()
             # A full window stops only the first batch of this call. Later ones go to Redis in the same request.
@@ -384,9 +391,9 @@ class PartitionQueue:
         """Return whether the open batch is sent now, instead of waiting for more records."""
         if self._state.flushes:
             return True
-        if self._in_flight:
+        if self._in_flight:  # it grows until the batches before it have their results
             return False
-        if lingered:
+        if lingered:  # its wait for `linger_ms` is over
             return True
         if self.topic.name in self._state.gathering:  # the sender expects to add more records at once
             return False
@@ -494,12 +501,12 @@ class PartitionQueue:
             self._last_error = None
             self._stored_count += 1
             self._note_stored(batch.number, len(batch.values), result)
-            if result.append_ms >= 0:
+            if result.append_ms >= 0:  # the topic has LogAppendTime
                 batch.stamp(result.append_ms)
             self._complete(batch, result.base_offset)
         else:
             self._handle_error(batch, result)
-        self._throttle()
+        self._throttle_if_needed()
         needs_recovery = self._failure is not None
         window.release(batch.nbytes)
         if not needs_recovery:
@@ -508,7 +515,10 @@ class PartitionQueue:
             self._recover()
 
     def _note_stored(self, batch_number: int, record_count: int, appended: Appended) -> None:
-        """Remember where the log has a batch, so that this process notices if a failover loses it."""
+        """Remember where the log has a batch, so that this process notices if a failover loses it.
+
+        If it begins before `earlier_end`, where an earlier batch of this queue has ended, that one is lost.
+        """
         earlier_end = 0
         if batch_number > self._newest_stored_number:  # otherwise its reply is late, and it may have a lower offset
             earlier_end = self._newest_stored_end
@@ -517,7 +527,7 @@ class PartitionQueue:
         written = self._state.engine.lost_writes.watch(self.topic, self.partition)
         written.note_stored(appended, record_count, earlier_end)
 
-    def _throttle(self) -> None:
+    def _throttle_if_needed(self) -> None:
         """Stop sending for a while if the memory of the partition's Redis master is filling up.
 
         A Kafka client does the same when a broker throttles it.
@@ -532,7 +542,10 @@ class PartitionQueue:
         self.send_due(lingered=True)
 
     def _handle_error(self, batch: Batch, error: KafkaError) -> None:
-        """Note the error of a batch, so that sending stops until the retry. If it can never be stored, fail it."""
+        """Note the error of a batch, so that sending stops until the retry. If it can never be stored, fail it.
+
+        If it is too large or has an invalid record, it is halved instead, so that only such a record fails in the end.
+        """
         batch.may_be_stored |= not self._rules_out_storing(error)
         if error.code in SEQUENCE_GAP:
             # The log expected another sequence. If an older batch was incomplete, sending that one again may close the
@@ -558,7 +571,7 @@ class PartitionQueue:
         """Replace a rejected batch by its halves. If it was too large, also keep new batches below half of its size."""
         if error.code in TOO_LARGE:
             self._batch_bytes_max = min(self._batch_bytes_max, batch.nbytes // 2)
-        for later in self._queue:
+        for later in self._queue:  # frees a number for the second half
             if later.number > batch.number:
                 later.number += 1
         self._next_batch_number += 1
@@ -589,9 +602,10 @@ class PartitionQueue:
         failure = self._failure
         assert failure is not None
         follows_failed_batch = failure.code in SEQUENCE_GAP and self._may_have_sequence_gap
-        if failure.code not in RECORD_ERRORS and not follows_failed_batch:  # in those cases, the log works
+        # A rejected record, or the gap that a failed batch has left in the sequences, needs no delay: the log works.
+        if failure.code not in RECORD_ERRORS and not follows_failed_batch:
             await self._backoff.sleep()
-        if failure.code not in TOPIC_CHANGED or await self._find_topic():
+        if failure.code not in TOPIC_CHANGED or await self._refresh_topic():
             self._expire(failure)
         self._resume()
 
@@ -620,8 +634,8 @@ class PartitionQueue:
             batch.sequence = NO_SEQUENCE
             batch.encoded = b""
 
-    async def _find_topic(self) -> bool:
-        """Look the topic up again. If it was deleted, fail all batches and return False."""
+    async def _refresh_topic(self) -> bool:
+        """Look the topic up again. If it was deleted, fail all batches and return False. Ignore a failed look-up."""
         topics = self._state.engine.topics
         with contextlib.suppress(KafkaError):
             await topics.refresh()
@@ -631,7 +645,7 @@ class PartitionQueue:
                 self.fail_all(KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message))
                 return False
             if topic.id != self.topic.id:  # deleted and created again: the new log does not know this producer
-                self._epoch_accepted = not self._state.idempotent
+                self._epoch_accepted = not self._state.idempotent  # with sequences, the next batch is sent alone
                 # A broker would wait for the earlier sequences, which were those of the old topic.
                 self._restart_sequence |= self._state.idempotent and self._state.engine.is_remote
             self.update(topic)
@@ -653,7 +667,11 @@ class PartitionQueue:
             self._fail(self._queue[0], _make_expiry_error(self._config.delivery_timeout_ms, failure))
 
     def withdraw_if_refused(self, batch: Batch, delivery: Delivery, limit_ms: int) -> None:
-        """Do what `ProducerState.withdraw_if_refused` says, for a record in `batch`. Other records keep their order."""
+        """Fail one record of `batch`, and raise its `DeliveryError`, if the server refuses writes, as a full one does.
+
+        Nothing happens if an attempt may have stored it, or still may. The batch is halved until the record is alone,
+        so that the others stay queued, in their order.
+        """
         refusal = self._last_error
         if refusal is None or refusal.code not in REFUSALS or self._in_flight or batch.may_be_stored:
             return
@@ -691,7 +709,10 @@ class PartitionQueue:
         self._drop(batch, error)
 
     def _report_missing(self, batch: Batch, missing_count: int, error: KafkaError) -> None:
-        """Log a failed batch. List only the records whose callers do not wait, and so get no error."""
+        """Log a failed batch. `missing_count` leaves out the records that are sent again anyway, as from an outbox.
+
+        Records for which no caller waits would fail unnoticed, so they also go on the service's list of problems.
+        """
         topic = self.topic.name
         line = Line(log, logging.ERROR, SEND_FAILED, missing_count, topic, self.partition, error, exc_info=error)
         unwatched_count = len(batch) - sum(map(batch.result.is_watched, range(len(batch))))

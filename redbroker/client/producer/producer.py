@@ -70,6 +70,7 @@ class Producer:
         self._transactional_id = self.config.transactional_id or f"{self.config.client_id}-{uuid4()}"
         self._encoders = (self.config.key_serializer, self.config.value_serializer)
         self._has_serializers = self._encoders != (None, None)
+        # The fast path of `send_nowait` calls neither a serializer nor a partitioner of the user.
         self._may_reserve = not self._has_serializers and isinstance(self.config.partitioner, str)
 
     # --- opening and closing -----------------------------------------------------------------------------------
@@ -78,7 +79,7 @@ class Producer:
         if self._stack is not None:
             raise RuntimeError("This producer is open already.")
         async with contextlib.AsyncExitStack() as stack:
-            if self._shared:
+            if self._shared:  # the caller has passed the connection, and opens and closes it
                 await self._connection._wait_until_shareable()
             else:
                 await stack.enter_async_context(self._connection)
@@ -89,7 +90,7 @@ class Producer:
             self._stack = stack.pop_all()
         self._state = ProducerState(engine, self.config, self._pool, self._connection.clock)
         self._state.troubles = self._connection._troubles
-        self._state.idleness.allow()
+        self._state.idleness.allow()  # the process may stop polling Redis while it sends nothing
         self._topics = KnownTopics(self._state)
         self._sessions = TransactionalSessions(
             self._state,
@@ -102,6 +103,7 @@ class Producer:
         self._send_lock = asyncio.Lock()  # held by the first call of `send` that waits for buffer space
         self._tracing = load_for_sending()
         self._reporter = ServiceReporter(engine.store_service_report, self._read_counters, self._connection._troubles)
+        # Only the SDK reports its sends for the console's map of services, and not in tests of an app.
         if self._connection.api == "sdk" and self._connection._is_on_map:
             self._reporter.start()
         self._closed = False
@@ -176,6 +178,7 @@ class Producer:
         may_be_new_partition = (
             partition is not None and not self._closed and self._topics.lacks_partition(topic, partition)
         )
+        # It must not overtake calls that wait for buffer space, and an unknown partition needs a look-up first.
         if not self._blocked_sends and not may_be_new_partition:
             try:
                 delivery = self.send_nowait(
@@ -408,7 +411,10 @@ class Producer:
         return {Flow(topic): self._state.sent[topic] for topic in {*self._state.sent, *self._state.failed}}
 
     def _read_counters(self) -> Counters | None:
-        """Return what this producer reports for the map of services. An app replaces that with its own counters."""
+        """Return what this producer reports for the console's map of services; None without sends or lasting problems.
+
+        An app replaces that with its own counters.
+        """
         records = self._count_writes()
         if not records and not self._connection._troubles.list_lasting():
             return None
@@ -455,7 +461,7 @@ class Producer:
         timeout_ms = self.config.max_block_ms
         try:
             async with asyncio.timeout(timeout_ms / 1000), self._send_lock:
-                await self._topics.find_partition(record.topic, record.partition)
+                await self._topics.refresh_if_partition_unknown(record.topic, record.partition)
                 while True:
                     try:
                         return self._accept(record, start)
@@ -474,9 +480,10 @@ class Producer:
     async def _send_unless_refused(
         self, record: ProducerRecord, limit_ms: int, can_give_up: Callable[[], bool], start: StartTime | None = None
     ) -> Sent:
-        """Send a record, and wait until it is stored. After `limit_ms`, fail it as soon as it is refused for certain.
+        """Send a record, and wait until it is stored. After `limit_ms`, give up if the server refuses writes.
 
-        That happens only while `can_give_up` returns True. The `DeliveryError` has a `NotStoredError` as its cause.
+        A full server does that, for example. The record fails only once it is certainly not stored, and only while
+        `can_give_up` returns True. The `DeliveryError` has a `NotStoredError` as its cause.
         """
         delivery = await self._send_when_free(record, start)
         wait_s = limit_ms / 1000
@@ -486,7 +493,7 @@ class Producer:
                     return await delivery
             if not can_give_up():
                 return await delivery
-            self._state.withdraw_if_refused(delivery, limit_ms)
+            self._state.withdraw_if_refused(delivery, limit_ms)  # raises if it does
             wait_s = REFUSAL_CHECK_S
 
     async def _wait_for_blocked_sends(self) -> None:

@@ -68,7 +68,8 @@ class TopicQueues:
 
         The partition is the requested one, else that of the custom partitioner, else that of the key's hash. Records
         without a key all go to one "sticky" partition, which changes when its batch is full or after `STICK_BYTES`.
-        Raises DeliveryError if the topic does not accept the record.
+        With a `start`, it is a delayed event, and goes to the partition's queue for those. Raises DeliveryError if the
+        topic does not accept the record.
         """
         if partition is None and self._partitioner is not None:
             partition = self._partitioner(self.topic.name, key, len(self._queues))
@@ -82,7 +83,7 @@ class TopicQueues:
                 queue = choose_sticky_queue(self._queues, queue.partition)
                 self._sticky = queue
         if start is not None:
-            queue.sticky_bytes += nbytes
+            queue.sticky_bytes += nbytes  # so that delayed events without a key change their partition, too
             record = ProducerRecord(self.topic.name, value, key, headers, queue.partition)
             return self._find_delayed_queue(queue.partition).add_event(record, nbytes, start)
         if timestamp_ms is not None or nbytes > self._record_bytes_max or self.topic.compacted:
@@ -199,7 +200,7 @@ class KnownTopics:
             except Exception as error:  # fail only this record, and continue with the others
                 self._fail(pending, _to_kafka_error(error, "partitioner"))
             else:
-                pending.result.follow(result, index)
+                pending.result.follow(result, index)  # the caller's `Delivery` will copy the outcome from this batch
 
     async def find(self, name: str) -> Topic:
         """Look a topic up, and create it if that is allowed. Retries while the server is unreachable.
@@ -231,7 +232,7 @@ class KnownTopics:
         topic = self._topics.get(name) if isinstance(name, str) else None
         return topic is not None and isinstance(partition, int) and partition >= topic.partitions
 
-    async def find_partition(self, name: str, partition: object) -> None:
+    async def refresh_if_partition_unknown(self, name: str, partition: object) -> None:
         """Read the topics again if one seems to lack this partition, because another process may just have added it.
 
         A failed read is ignored. If the partition is still unknown, its record is rejected when it is added.

@@ -70,7 +70,7 @@ class TransactionState(ProducerState):
         self._joining: asyncio.Task[int] | None = None
 
     def note_committed(self) -> None:
-        """Watch the batches of the transaction for a loss from now on. That of an aborted one would not matter."""
+        """Begin to watch whether a failover loses the transaction's batches. After an abort, it would not matter."""
         for note_stored in self.on_commit:
             note_stored()
         self.on_commit = []
@@ -155,10 +155,14 @@ class TransactionalQueue(PartitionQueue):
         return self._loop.create_task(self._state.append(entry))
 
     def _note_stored(self, batch_number: int, record_count: int, appended: Appended) -> None:
-        """Remember where the log has a batch, but watch it only when its transaction is committed."""
+        """Remember where the log has a batch, so that this process notices if a failover loses it or its commit.
+
+        That watch begins only at the commit (`on_commit`), because the loss of an aborted batch would not matter.
+        """
         state = self._state
         key = (self.topic.id, self.partition)
-        if key not in state.end_offsets and appended.base_offset >= 0:  # the first batch is sent alone
+        is_first_batch = key not in state.end_offsets  # of the transaction; it is sent alone, so its reply comes first
+        if is_first_batch and appended.base_offset >= 0:
             state.on_commit.append(partial(self._watch_transaction, appended.base_offset))
         state.end_offsets[key] = max(state.end_offsets.get(key, 0), appended.base_offset + record_count)
         state.on_commit.append(partial(super()._note_stored, batch_number, record_count, appended))
@@ -190,7 +194,7 @@ class TransactionalQueue(PartitionQueue):
         for later in self._queue:
             if later.number > batch.number and later.sequence >= 0:
                 later.sequence = (later.sequence - len(batch)) & SEQUENCE_MASK
-                later.encoded = b""
+                later.encoded = b""  # it is encoded again, with the new sequence
         self._sequence = (self._sequence - len(batch)) & SEQUENCE_MASK
         self._fail(batch, error)
 

@@ -126,8 +126,8 @@ class TransactionalSession:
         try:
             if self._closed:
                 raise RuntimeError("The producer was closed before the transaction began.")
-            await self.state.wait_for_joins()
-            if not self._has_valid_epoch:
+            await self.state.wait_for_joins()  # requests that add partitions to the previous transaction
+            if not self._has_valid_epoch:  # the first transaction, or the previous one has not ended cleanly
                 await self._retry_until_timeout(self._initialize)
             self.state.begin(self.state.producer, group)
             self.undecided = False
@@ -276,6 +276,7 @@ class TransactionalSession:
             timeout_ms = min(timeout_ms, state.engine.settings.transaction_timeout_ms_max)
         previous = None if state.producer.id < 0 else state.producer  # the id is -1 before the first call
         try:
+            # The flags prevent fencing after Redis was restored from a backup, and if only this producer has the id.
             state.producer = await self._transactions.init_producer(
                 self.name, timeout_ms, previous, outlives_restore=True, is_private=not self._lasting
             )
@@ -287,7 +288,11 @@ class TransactionalSession:
         self._has_valid_epoch = True
 
     async def _store(self, offsets: GroupOffsets | None) -> None:
-        """Store all records and the offsets. Raises the first error."""
+        """Store all records and the offsets. Raises the first error.
+
+        `offsets.find_obstacle` returns a reason not to commit, such as input records that a failover has lost. On Redis
+        it runs together with the writes, and with Kafka's protocol after them.
+        """
         last_check = None
         if offsets is not None and self.state.engine.is_remote:
             # With Kafka's protocol, each write opens the transaction, also one that a restart has lost. So an obstacle
@@ -305,7 +310,10 @@ class TransactionalSession:
             raise obstacle
 
     async def _store_offsets(self, offsets: GroupOffsets) -> None:
-        """Add the group to the transaction, and store its offsets there. Raises the first error."""
+        """Add the group to the transaction, and store its offsets there. Raises the first error.
+
+        That may be one of `offsets.find_obstacle`, which checks meanwhile for a reason not to commit.
+        """
         state = self.state
         # `join` adds the group that was passed to `begin`. It returns the storage's number for this transaction.
         transaction_number = await state.join()
@@ -356,7 +364,7 @@ class TransactionalSession:
         """
         state = self.state
         self.topics.fail_unstored_records(_make_aborted_error("The transaction was aborted."))
-        await state.wait_for_joins()
+        await state.wait_for_joins()  # requests that add partitions; the first reply sets `state.number`
         if state.number is None and self._has_valid_epoch and not ended_elsewhere:
             # No partition or group is known to have joined, so there is nothing to abort. But the transaction may have
             # timed out before the reply to its first request. In that case, the next transaction needs a new epoch.
@@ -420,7 +428,7 @@ class TransactionalSessions:
         record = self.encode(topic, *fields)
         topic_metadata = self._state.engine.topics.get(topic) or await self.get().topics.find(topic)
         if record.partition is not None:
-            await self.get().topics.find_partition(topic, record.partition)
+            await self.get().topics.refresh_if_partition_unknown(topic, record.partition)
         producer_record = ProducerRecord(
             topic, record.value, record.key, record.headers, record.partition, record.timestamp_ms
         )
