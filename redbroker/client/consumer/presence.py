@@ -162,9 +162,7 @@ class MemberPresence:
             if was_absent_for_long:
                 self._long_absence_end_s = now_s
                 self._on_return()
-        if (
-            disconnect_count == self._disconnect_count
-        ):  # no loss during the check, so Redis knows that this member lives
+        if disconnect_count == self._disconnect_count:  # none during the check, so Redis knows that this member lives
             self._disconnected_s = None
         if sighting.is_present:
             self._is_watched = True
