@@ -123,7 +123,7 @@ async def list_offsets(request: Any, ctx: RequestContext) -> Any:
         await fill_results(lookups, ctx, committed=request.isolation_level == READ_COMMITTED)
         from redbroker.broker.requests.first_positions import note_ends  # the SDK loads this module, too
 
-        note_ends(ctx, collect_ends(lookups))
+        note_ends(ctx, collect_ends(lookups))  # in the background: shows later where a new consumer has begun
     return response
 
 
@@ -202,8 +202,9 @@ def choose_offset(
 ) -> FoundOffset | ErrorCode:
     """Return the offset that the timestamp of one partition asks for, or the partition's error code.
 
-    `record` is what a search has found: offset, timestamp and leader epoch. It is None if there was no search or no
-    match.
+    `record` has offset, timestamp and leader epoch. It comes from a search by timestamp or for the largest one, or for
+    `TIER_TIMESTAMPS` from the state of a tiered topic. It is None without a match, and for all other requests, such as
+    EARLIEST. For read_committed, the caller has put the last stable offset into `bounds.high_watermark`.
     """
     if isinstance(bounds, KafkaError):
         return bounds.code
@@ -214,7 +215,7 @@ def choose_offset(
     if partition.timestamp == LATEST:
         return FoundOffset(bounds.high_watermark, leader_epoch=bounds.leader_epoch)
     found_offset = FoundOffset(*record) if record else None
-    if partition.timestamp in (EARLIEST, EARLIEST_LOCAL):
+    if partition.timestamp in (EARLIEST, EARLIEST_LOCAL):  # the two differ only in a tiered topic
         return found_offset or FoundOffset(bounds.log_start_offset)
     if found_offset and found_offset.offset < bounds.high_watermark:
         return found_offset

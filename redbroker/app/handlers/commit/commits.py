@@ -146,10 +146,10 @@ class SubscriptionCommits:
         if self._counts_deliveries:
             with contextlib.suppress(KafkaError):  # revoked, or Redis is unreachable: count nothing
                 stored = await self._load_deliveries(partition)
-        ledger = await self.skipped_events.load_ledger(partition, offset)
+        skipped_earlier = await self.skipped_events.load_ledger(partition, offset)  # events that had no handler
         if self.starting != partition:  # the partition was lost meanwhile, and may begin at another offset now
             return
-        self.skipped_events.begin(partition, ledger)
+        self.skipped_events.begin(partition, skipped_earlier)
         deliveries = Deliveries(stored)
         if stored.has_died:
             self._recover(deliveries, offset)
@@ -161,7 +161,11 @@ class SubscriptionCommits:
             await self._commit_deliveries(partition)
 
     def _recover(self, deliveries: Deliveries, first_offset: int) -> None:
-        """Count the next deliveries of a partition from `first_offset` on, because its previous member has died."""
+        """Count the next deliveries of a partition from `first_offset` on, because its previous member has died.
+
+        Each is then committed before its handler runs, to find a record that kills the process. With `fast_recovery`,
+        many quick records can share one such commit instead: a "running range".
+        """
         if self._fast_recovery:
             deliveries.use_running_ranges(asyncio.get_running_loop().time)
             # The previous member may have passed its last running range without another commit.
@@ -238,8 +242,9 @@ class SubscriptionCommits:
     def counts_delivery(self, partition: TopicPartition, offset: int) -> bool:
         """Return whether deliveries of this record are counted. If so, its handler must run within `count_delivery`.
 
-        After a member's death, they are counted for some offsets after the commit. If records have run far ahead of
-        that, as many deliveries are counted wherever they are.
+        After a member's death, they are counted up to `counted_end`, some offsets after the commit. But if records have
+        run far ahead of the commit, the one that killed the member can be anywhere. Then the next `counted_left`
+        deliveries are counted, too.
         """
         owned = self.partitions.get(partition)
         if owned is None:
@@ -263,13 +268,13 @@ class SubscriptionCommits:
             async with self._count_alone(partition, offset, limit, is_suspect=False) as may_deliver:
                 yield may_deliver
         elif running_range.try_to_cover(offset, last_polled_offset=self._consumer.polled_to(partition) - 1):
-            if offset >= running_range.committed_end:
+            if offset >= running_range.committed_end:  # no commit says yet that this record may be running
                 running_end = running_range.end  # another handler may extend the range during the commit
                 await self._commit_deliveries(partition)
                 running_range.note_committed(running_end)
             with running_range.measure_handler():
                 yield True
-        else:
+        else:  # an earlier member may have died of this record, or a range would save too little
             is_suspect = offset < running_range.interrupted_end
             async with self._count_alone(partition, offset, limit, is_suspect=is_suspect) as may_deliver:
                 with running_range.measure_handler():
@@ -356,8 +361,9 @@ class SubscriptionCommits:
         async with self._commit_lock:
             now_s = asyncio.get_running_loop().time
             began_s = now_s()
-            step_ms = (DELIVERY_COMMIT_MS if timeout_ms is None else timeout_ms) / 3  # the rest is for the commit
-            inherited = await self._load_inherited_deliveries(step_ms)
+            step_ms = (DELIVERY_COMMIT_MS if timeout_ms is None else timeout_ms) / 3
+            # Each wait in the next two steps may take a third of the time. The commit itself gets at least a third.
+            inherited_deliveries = await self._load_inherited_deliveries(step_ms)
             await self._renew_notes(closing, step_ms)
             if timeout_ms is not None:
                 timeout_ms -= min(2 * step_ms, (now_s() - began_s) * 1000)
@@ -368,7 +374,7 @@ class SubscriptionCommits:
             }
             for partition in self.partitions.keys() & closing:
                 self.partitions[partition].close()
-            changes = self._collect_changes(offsets, inherited)
+            changes = self._collect_changes(offsets, inherited_deliveries)
             if changes:
                 await self._store(changes, timeout_ms)
 
@@ -382,7 +388,10 @@ class SubscriptionCommits:
         return bool(self._collect_changes(offsets, inherited={}))
 
     async def _load_inherited_deliveries(self, timeout_ms: float) -> dict[TopicPartition, StoredDeliveries]:
-        """Return the stored deliveries of each partition whose commit a reset replaces before a record has arrived.
+        """Return the delivery counts that earlier members have committed, so that the next commit can keep them.
+
+        That is only needed for partitions of which no record has arrived, and whose commit is about to be replaced by
+        the position from `auto_offset_reset`.
 
         After an error or `timeout_ms`, the remaining partitions are left out: positions matter more than these counts.
         """
@@ -409,7 +418,8 @@ class SubscriptionCommits:
     ) -> dict[TopicPartition, OffsetAndMetadata]:
         """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit.
 
-        A partition without a record needs one if `auto_offset_reset` has moved it. It keeps its `inherited` deliveries.
+        A partition that is not in `self.partitions` has had no record. It needs a commit only if `auto_offset_reset`
+        has moved it, and then keeps the delivery counts that it has `inherited` from earlier members.
         """
         assigned = self._consumer.assignment()
         changes: dict[TopicPartition, OffsetAndMetadata] = {}
@@ -417,6 +427,7 @@ class SubscriptionCommits:
             position = self.find_reset_position(partition)
             if position is not None:
                 stored = inherited.get(partition, NO_DELIVERIES)
+                # With `closing=False`, the metadata goes on showing that the previous member has died.
                 metadata = Deliveries(stored).format(position, closing=not stored.has_died)
                 changes[partition] = OffsetAndMetadata(position, self._add_notes(metadata, partition, position))
         for partition in self.partitions.keys() & assigned:
@@ -432,19 +443,21 @@ class SubscriptionCommits:
         return changes
 
     def _add_notes(self, metadata: str, partition: TopicPartition, offset: int) -> str:
-        """Return the metadata of deliveries, followed by the notes of what is done after `offset`, and skipped before.
+        """Return the whole metadata of a commit at `offset`, which begins with the delivery counts in `metadata`.
 
-        If that would be too long, the last deliveries are left out. Short notes keep to what each cluster accepts.
+        Two notes follow: which records after `offset` are done, and which events before it were skipped. If that is too
+        long, the last counts are left out. The limit is `METADATA_MIN`, which every cluster accepts, unless the notes
+        need more.
         """
-        ledger = self.skipped_events.advance(partition, offset)
+        skipped = self.skipped_events.advance(partition, offset)
         done = self._done_notes.advance(partition, offset)
-        notes = f"{done} {ledger}".strip()
+        notes = f"{done} {skipped}".strip()
         if not notes:
             return metadata
         length_max = METADATA_MIN if len(notes) <= METADATA_MIN - DELIVERY_CHARACTERS // 2 else METADATA_MAX
         words = metadata.split()
         while len(words) > 2 and len(" ".join(words)) + 1 + len(notes) > length_max:
-            del words[-2]  # the last word can be the end of a running batch
+            del words[-2]  # the first word can be "open", and the last one the end of a running batch
         return " ".join([*words, notes])
 
     def _shrink_notes(self) -> None:
@@ -454,7 +467,11 @@ class SubscriptionCommits:
             self._done_notes.go_back(partition, owned.last_stored)
 
     async def _store(self, changes: Mapping[TopicPartition, OffsetAndMetadata], timeout_ms: float | None) -> None:
-        """Commit an offset and its metadata for each partition, with the leader epoch of its position."""
+        """Commit an offset and its metadata for each partition, with the leader epoch of its position.
+
+        Afterwards, remember what is stored, and delete the lists of done records ("journals") to which the new metadata
+        no longer points.
+        """
         commits: dict[TopicPartition, OffsetAndMetadata] = {}
         for partition, change in changes.items():
             leader_epoch = self._consumer.commits.get_leader_epoch(partition)
@@ -465,12 +482,12 @@ class SubscriptionCommits:
             owned.note_sending()
         await self._send(commits, timeout_ms)
         for partition, commit in commits.items():
-            self._restart_positions.setdefault(partition, commit)
+            self._restart_positions.setdefault(partition, commit)  # for the case that Redis loses all commits
             self._consumer.commits.forget_committed_resets(partition, commit.offset)
         for partition, owned in owned_before.items():
             owned.note_stored(changes[partition])
         still_owned = [key for key, owned in owned_before.items() if self.partitions.get(key) is owned]
-        self._done_notes.clean_up({partition: commits[partition].metadata for partition in still_owned})
+        self._done_notes.delete_unused_journals({partition: commits[partition].metadata for partition in still_owned})
 
     async def _send(self, commits: Mapping[TopicPartition, OffsetAndMetadata], timeout_ms: float | None) -> None:
         """Send commits, with `exactly_once` in one transaction with the results that they cover. Raises KafkaError.
@@ -481,8 +498,9 @@ class SubscriptionCommits:
             if self._buffer is None:
                 await self._consumer.commit(commits, timeout_ms=timeout_ms)
             else:
-                noted = {partition: self._done_notes.get_own_done(partition) for partition in commits}
-                await self._buffer.commit(commits, noted, timeout_ms)
+                # The metadata can call records after the offset done. Their results belong in the transaction, too.
+                done_tests = {partition: self._done_notes.get_own_done(partition) for partition in commits}
+                await self._buffer.commit(commits, done_tests, timeout_ms)
         except KafkaError as error:
             if error.code is ErrorCode.FENCED_MEMBER_EPOCH:  # it does not say which partition has lost a commit
                 await self._lost_commits.check(self._consumer.assignment())

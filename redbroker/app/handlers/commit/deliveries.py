@@ -50,6 +50,7 @@ class Deliveries:
     def __init__(self, stored: StoredDeliveries) -> None:
         self.counts = {offset: count for offset, count in stored.counts.items() if count}
         """How often each record that is not done was delivered, by offset."""
+        # A stored count of 0 stands for the last record of a batch that was running.
         batch_ends = [offset + 1 for offset, count in stored.counts.items() if not count]
         self._batch_end = max(batch_ends, default=0)  # a batch that has begun and not ended lies before this offset
         self.counted_end = self.interrupted_end

@@ -65,9 +65,14 @@ class DoneNotes:
     # --- reading -------------------------------------------------------------------------------------------------
 
     def begin(self, partition: TopicPartition, offset: int, backlog: Backlog) -> None:
-        """Begin to track a partition whose first record is at `offset`, with the note of its last commit."""
+        """Begin to track which records of a newly assigned partition are done. Its first record is at `offset`.
+
+        The previous owner's commit can have a note: a list of records that are done although they lie after the
+        committed offset. If that reaches past `offset`, the partition enters `catching_up`, so that these are not
+        handled again.
+        """
         self.forget(partition)
-        commit = self._find_start_commit(partition, offset)
+        commit = self._find_inherited_commit(partition, offset)
         if commit is not None and find_done_end(commit.offset, commit.metadata) > offset:
             self.catching_up[partition] = InheritedNote(
                 self._group,
@@ -88,7 +93,8 @@ class DoneNotes:
             measure_room=partial(self._measure_room, partition),
         )
         if commit is not None and (pointer := parse_pointer(commit.offset, commit.metadata)):
-            notes.journal.adopt(pointer.name)
+            # That note was too long for the metadata, and is stored apart. This member must delete it, even if unread.
+            notes.journal.delete_when_unused(pointer.name)
         self._partitions[partition] = notes
 
     def forget(self, partition: TopicPartition) -> None:
@@ -98,9 +104,10 @@ class DoneNotes:
         self.catching_up.pop(partition, None)
 
     async def pass_over(self, partition: TopicPartition, record: ConsumerRecord, end_offset: int) -> bool:
-        """If an earlier owner has done the next record of a partition in `catching_up`, note that and return True.
+        """Return True if an earlier owner has done this record already. It then counts as done, without a handler.
 
-        At the first record after the end of that owner's note, the partition leaves `catching_up`.
+        `catching_up` has that owner's list of done records (its "note"). The partition is removed from there at the
+        first record after the end of the list. `end_offset` is the offset to commit once this record is done.
         """
         notes = self._partitions[partition]
         inherited = self.catching_up[partition]
@@ -108,7 +115,7 @@ class DoneNotes:
             notes.backlog.pass_over(end_offset)
             return True
         if record.offset >= inherited.done.end and self._partitions.get(partition) is notes:  # it may be lost by now
-            notes.tries.ask_for_another()  # without the earlier owner's part, the note can be shorter
+            notes.tries.ask_for_another()  # make this member's note anew: it can be shorter now
             del self.catching_up[partition]
         return False
 
@@ -121,9 +128,11 @@ class DoneNotes:
     # --- committing ----------------------------------------------------------------------------------------------
 
     async def renew(self, closing: Collection[TopicPartition], timeout_s: float) -> None:
-        """Bring the notes up to date, before a commit. It is the last one of the partitions that are `closing`.
+        """Before a commit, update each partition's note: the list of records that are done after the committed offset.
 
-        Other commits get a new note only if records may run far ahead. Otherwise the next offset soon covers them.
+        A `closing` partition gets its last commit, so its note must have all that is done. The others get a new note
+        only if a record waits or is slow, or an inherited note still applies. Otherwise the next offset soon covers the
+        done records.
         """
         now_s = time.monotonic()
         renewals = []
@@ -134,18 +143,22 @@ class DoneNotes:
                 is_due = notes.is_outdated
             else:
                 is_due = self.is_ahead(partition) and notes.tries.is_due(backlog.done_count, now_s)
+            # If nothing is done behind the first unfinished record, the committed offset alone says all.
             if is_due and notes.done_end > backlog.first_unfinished and self._may_write(partition):
                 renewals.append(notes.renew(timeout_s))
         if renewals:
             await asyncio.gather(*renewals)
 
     def advance(self, partition: TopicPartition, offset: int) -> str:
-        """Note that the next commit is at `offset`, and return its note; "" if no later record is known to be done."""
+        """Return the part of the metadata of a commit at `offset` that says which later records are done, or "".
+
+        If `offset` covers all done records, this also clears `is_full`, so that a paused partition is read on.
+        """
         notes = self._partitions.get(partition)
         if notes is None:  # no record has arrived, so the note of the previous owner stays
-            commit = self._find_start_commit(partition, offset)
+            commit = self._find_inherited_commit(partition, offset)
             return "" if commit is None else Note.parse(commit.offset, commit.metadata).format(offset)
-        notes.note_offset(offset)
+        notes.clear_full_if_covered(offset)
         return notes.note.format(offset)
 
     def get_own_done(self, partition: TopicPartition) -> IsDone:
@@ -154,10 +167,11 @@ class DoneNotes:
         note = NO_NOTE if notes is None else notes.note
         return note.is_own_done
 
-    def clean_up(self, stored_metadata: Mapping[TopicPartition, str]) -> None:
-        """Delete in the background the journals that these stored commits no longer need.
+    def delete_unused_journals(self, stored_metadata: Mapping[TopicPartition, str]) -> None:
+        """Delete in the background the journals to which the metadata of these stored commits no longer points.
 
-        If that fails, a later journal replaces them.
+        A journal is a list of done records that is too long for the metadata. If its deletion fails, a later one
+        replaces it.
         """
         for partition, metadata in stored_metadata.items():
             if notes := self._partitions.get(partition):
@@ -165,9 +179,10 @@ class DoneNotes:
                     self._bookkeeping.add(partial(self._journals.delete, self._group, partition, name))
 
     def go_back(self, partition: TopicPartition, last_stored: OffsetAndMetadata | None) -> None:
-        """Make shorter notes from now on, because the cluster has rejected a commit as too long.
+        """Make shorter notes of done records from now on, because the cluster has rejected a commit as too long.
 
-        Until then, the partition continues with the note of this member's last stored commit, or the inherited one.
+        Until there is a new note, commits repeat one that the cluster has accepted: that of `last_stored`, this
+        member's last successful commit, or else that of the previous owner, if this member follows it.
         """
         self._metadata_max = METADATA_MIN
         notes = self._partitions.get(partition)
@@ -198,7 +213,11 @@ class DoneNotes:
         return notes.backlog.has_ever_put_back or notes.inherited is not None or notes.own_end > 0
 
     def is_held(self, partition: TopicPartition, offset: int) -> bool:
-        """Return whether no commit can cover a record until a waiting one is done: no offset can, and no note."""
+        """Return whether the record at `offset`, once it is done, cannot be committed until a waiting record is done.
+
+        The committed offset cannot pass the waiting one. The metadata could list later records as done, but not if that
+        list is full, or if this member writes none.
+        """
         notes = self._partitions.get(partition)
         if notes is None or not notes.backlog.has_held or offset < notes.backlog.unfinished[0]:
             return False
@@ -209,11 +228,14 @@ class DoneNotes:
         return self.is_ahead(partition) and self._may_write(partition)
 
     def is_full(self, partition: TopicPartition) -> bool:
-        """Return whether the note has hardly any room left."""
+        """Return whether the note of done records has hardly any room left, so that reading must pause."""
         return partition in self._partitions and self._partitions[partition].is_full
 
     def find_repeated_offset(self, partition: TopicPartition) -> int | None:
-        """Return the offset of a waiting record after which some are done and not noted, or None."""
+        """Return the offset of a waiting record, if the next owner would repeat records that are done behind it.
+
+        That happens if the commit's note of done records is outdated. Otherwise return None.
+        """
         notes = self._partitions.get(partition)
         if notes is None or not notes.backlog.has_held or not notes.is_outdated:
             return None
@@ -223,8 +245,8 @@ class DoneNotes:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _find_start_commit(self, partition: TopicPartition, offset: int) -> Committed | None:
-        """Return the commit at which this member began, or None.
+    def _find_inherited_commit(self, partition: TopicPartition, offset: int) -> Committed | None:
+        """Return the commit that the partition had when this member began to read it, or None.
 
         It is also None if `offset` is before it. Then the log has lost its end, and the note is about other records.
         """

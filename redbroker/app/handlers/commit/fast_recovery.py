@@ -38,12 +38,16 @@ class RunningRange:
         self._handlers_s = 0.0
 
     def try_to_cover(self, offset: int, last_polled_offset: int) -> bool:
-        """Return whether the record at `offset` is in the range. Extend the range if that saves enough commits."""
-        if offset < self.interrupted_end:
+        """Return whether the record at `offset` is in the range. Extend the range if that saves enough commits.
+
+        After a member has died, each delivery is committed before its handler runs. The records of the range share one
+        such commit. It reaches as far as records are polled, and as handlers need about `RANGE_S` for them.
+        """
+        if offset < self.interrupted_end:  # it may have killed the earlier member, so it needs a count of its own
             return False
         if offset < self.end:
             return True
-        if self._handled_count < FIRST_RECORDS:
+        if self._handled_count < FIRST_RECORDS:  # a faulty record is usually among the first
             return False
         covered_count = last_polled_offset - offset + 1
         mean_s = self._handlers_s / self._handled_count

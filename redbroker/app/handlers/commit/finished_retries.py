@@ -70,7 +70,11 @@ class FinishedRetries:
         self._deleted_before |= await delete_before(self._engine, changed_offsets)
 
     async def _load_finished_offsets(self) -> dict[TopicPartition, int]:
-        """Return, for each assigned partition of a retry topic, the offset before which no record is needed."""
+        """Return, for each assigned partition of a retry topic, the offset before which no record is needed.
+
+        That is the group's committed offset. It is lower if a failover has truncated the log, if another group that
+        shares the topic is behind, or if records that a command has resent ("repairs") must stay for a while.
+        """
         source_topic = self._subscription.topic.name
         retry_partitions = [partition for partition in self._consumer.assignment() if partition.topic != source_topic]
         if not retry_partitions:
@@ -90,7 +94,11 @@ class FinishedRetries:
         return offsets | await self._limit_to_old_repairs(offsets)
 
     async def _limit_to_old_repairs(self, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-        """Return the offsets of the partitions with repairs, each lowered to the first repair that must stay."""
+        """Return the offsets of the partitions with repairs, each lowered to the first repair that must stay.
+
+        Repairs are the records that a command has resent to the group, in `….retry-0`. Finished ones stay until a
+        cutoff time, because they show that their originals were repaired.
+        """
         partitions = [partition for partition in offsets if partition.topic.endswith(RERUN_SUFFIX)]
         if not partitions:
             return {}
@@ -101,11 +109,15 @@ class FinishedRetries:
         }
 
     def _compute_cutoff_ms(self) -> int:
-        """Return the time from which repairs stay, because their originals or dead letters can still be stored."""
+        """Return the timestamp from which finished repairs (records that a command has resent) must be kept.
+
+        They are the only proof of the repair, so they stay as long as their originals or dead letters can still be
+        stored.
+        """
         retentions_ms = [DEAD_LETTER_RETENTION_MS]
         for name in (self._subscription.topic.name, self._subscription.dlq):
             topic = self._engine.topics.get(name) if name else None
-            if topic is not None and topic.defaults is not HIDDEN_CONFIGS:
+            if topic is not None and topic.defaults is not HIDDEN_CONFIGS:  # else this login may not see its retention
                 retentions_ms.append(topic.retention_ms)
         if min(retentions_ms) < 0:  # no limit
             return 0

@@ -73,9 +73,10 @@ class InheritedNote:
         return self._note.done
 
     async def contains(self, record: ConsumerRecord) -> bool:
-        """Return whether an earlier owner has done a record.
+        """Return whether an earlier owner has done a record, by the list in its last commit (its "note").
 
-        The first call loads the note, and a failover may shorten it. Both wait while Redis is away.
+        The first call loads the note. After each failover, which raises the leader epoch, the note is cut off where the
+        log was truncated. Both wait while Redis is away.
         """
         if self._checked_epoch is None:
             self._note = _CountedNote.build(await self._load() or NOTHING_DONE)
@@ -88,14 +89,15 @@ class InheritedNote:
             return False
         if not done.open_types:
             return True
-        # An event that was skipped for its type, from the noted offset on, must be skipped again: that counts it.
+        # That owner has skipped types of events without a handler, and has not counted those from the offsets in
+        # `open_types` on. They are not done: they must be read again to be counted. So must any of an unknown type.
         type_name = await self._skipped_events.read_type_name(record)
         return type_name is not None and record.offset < done.open_types.get(name_type(type_name), done.end)
 
     def measure_open(self, start_offset: int) -> tuple[int, int]:
-        """Return the first offset from `start_offset` on that the note lists as unfinished, and the number of these.
+        """Return the first unfinished ("open") offset from `start_offset` on, and how many such offsets there are.
 
-        If there is none, the offset is the end of the note.
+        The previous owner's note lists them as sorted ranges. If there is none, the offset is the end of the note.
         """
         done, counts_before = self._note
         ranges = done.open_ranges
@@ -111,7 +113,11 @@ class InheritedNote:
         return next_start, later_count
 
     async def _load(self) -> DoneRecords | None:
-        """Return the note of the commit, from its metadata or its journal. Warn if a part of that cannot be read."""
+        """Return which records after the previous owner's committed offset are done. None if its commit does not say.
+
+        The metadata has that list itself, or a pointer to a journal: entries that are stored apart. If some of these
+        cannot be read, warn, and use the rest: that only repeats records.
+        """
         offset = self.commit.offset
         entries: list[bytes] = []
         if pointer := parse_pointer(offset, self.commit.metadata):
@@ -127,7 +133,10 @@ class InheritedNote:
         return GroupPosition.parse(offset, self.commit.metadata, entries).done
 
     async def _limit_to_truncation(self) -> None:
-        """End the note where a failover has replaced its records by others."""
+        """Cut off the list of done records where a failover has truncated the log: later offsets have other records.
+
+        If the list has no leader epoch (-1), that cannot be checked, and it stays whole.
+        """
         done = self.done
         end_offset = await Backoff(RETRY_S).retry(
             partial(self._commits.find_truncation_offset, self._partition, done.leader_epoch)

@@ -40,16 +40,20 @@ class JournalWriter:
         self._stored_end = 0  # `OwnNote.own_end` of the last stored note
         self._names: set[str] = set()  # of the journals that Redis may have: begun by this member, or inherited
 
-    def adopt(self, name: str) -> None:
-        """Take over the journal of an earlier owner, so that it is deleted once no commit needs it."""
+    def delete_when_unused(self, name: str) -> None:
+        """Add an earlier owner's journal to those that `give_up_unused` returns once no commit points to them."""
         self._names.add(name)
 
     async def write(self, note: OwnNote) -> JournalPointer | None:
-        """Store a note, and return its pointer. None if Redis has lost earlier entries. Raises KafkaError."""
+        """Append what is done now to the journal: a list of done records in Redis, too long for a commit's metadata.
+
+        Return the pointer for the metadata, which names the journal and its number of entries. Return None if Redis has
+        lost earlier entries. After that, or after a KafkaError, the next call begins a new journal.
+        """
         journal, packed_entry = self._build_entry(note)
         pointer = journal.pointer
         self._names.add(pointer.name)
-        self._progress.collect_newly_done(note.own_end)
+        self._progress.collect_newly_done(note.own_end)  # for the next entry, which has only the changes
         offsets_in_entry = self._progress.newly_done.copy()  # more records can be done during the request
         self._current = None  # after an error, it is unknown what the journal ends with
         index = pointer.entry_count - 1
@@ -66,19 +70,23 @@ class JournalWriter:
         return offset < self._stored_end and progress.is_done(offset) and offset not in progress.newly_done
 
     def give_up_unused(self, metadata: str) -> set[str]:
-        """Forget the journals that a stored commit does not name. Return their names, so that they can be deleted."""
+        """Forget the journals that a stored commit does not name. Return their names, so that they can be deleted.
+
+        A journal is a list of done records in Redis, which only counts while the `metadata` of the commit points to it.
+        """
         if self._current is not None and self._current.pointer.name not in metadata:
-            self._current = None
+            self._current = None  # the next write begins a new journal
         unused_names = {name for name in self._names if name not in metadata}
         self._names -= unused_names
         if not self._names:
-            self._progress.stop_collecting()
+            self._progress.stop_collecting()  # only a journal's next entry needs the newly done offsets
         return unused_names
 
     def _build_entry(self, note: OwnNote) -> tuple[_Journal, bytes]:
-        """Return the journal as it will be with the entry for a note, and that entry.
+        """Return the journal of done records as it will be with one more entry, and that entry. Nothing is stored.
 
-        The entry has the changes since the last one if the current journal has room, and else the whole note.
+        If the current journal has room, the entry has only the changes since the last one. Otherwise it has the whole
+        `note` of what is done, and begins a new journal, whose changes may get about as large as this first entry.
         """
         current = self._current
         if current is not None and current.has_room:

@@ -40,6 +40,8 @@ class OwnNote:
         self._open_types = {name_type(type_name): offset for type_name, offset in first_skips.items()}
         self.done_count = backlog.done_count
 
+        # This member's backlog says what is done before `own_end`, which never goes back. The previous owner's list of
+        # done records (`inherited`) can reach further, and then says it for the rest. "Open" means unfinished.
         self._unread: DoneRecords | None = None  # the inherited note, if it describes records that are not read yet
         if inherited is not None and backlog.read_end < inherited.done.end:
             self._unread = inherited.done
@@ -55,7 +57,11 @@ class OwnNote:
         self._first_open = backlog.unfinished[0] if self._own_open_count else first_later_open
 
     def describe(self, *, names_keys: bool = False) -> DoneRecords:
-        """Return the whole note. With `names_keys`, a key with many waiting records has a name in place of them."""
+        """Return which records are done: by this member before `own_end`, and by the previous owner from there on.
+
+        The result lists the unfinished ("open") offsets. With `names_keys`, a key with many waiting records gets one
+        entry, its hash and first offset, in place of all their offsets.
+        """
         open_offsets = self._backlog.unfinished[: self._own_open_count]
         open_names: dict[bytes, int] = {}
         if names_keys:
@@ -65,9 +71,10 @@ class OwnNote:
         return note if self._unread is None else note.continue_with(self._unread, self.own_end)
 
     def describe_change(self, earlier_end: int) -> JournalEntry:
-        """Return the journal entry with what has changed since a stored note, whose `own_end` was `earlier_end`.
+        """Return what has changed since the last stored list of done records, which ended at `earlier_end`.
 
-        It has the unfinished records from that offset on, and the earlier records that are done since.
+        The result is the next entry of the journal, which stores that list as a whole one followed by changes. It has
+        the unfinished records from `earlier_end` on, and the earlier records that are done since.
         """
         backlog = self._backlog
         first_index = bisect_left(backlog.unfinished, earlier_end)
@@ -78,7 +85,7 @@ class OwnNote:
         return JournalEntry(note, described=(earlier_end, self.own_end), finished=finished)
 
     def point_to(self, name: str, entry_count: int, last_entry: JournalEntry) -> JournalPointer:
-        """Return the pointer to a journal that ends with this note."""
+        """Return what a commit's metadata says of the journal `name`, whose `last_entry` describes what is done now."""
         return JournalPointer(
             name=name,
             entry_count=entry_count,
@@ -91,8 +98,9 @@ class OwnNote:
     def _build(self, open_offsets: list[int], open_names: Mapping[bytes, int]) -> DoneRecords:
         """Return a note that calls all records before `own_end` done, except `open_offsets` and those of `open_names`.
 
-        `open_names` has the first unfinished offset for the names of some keys. This adds each key whose later records
-        may have passed an unfinished one: if that runs again, so must they, or it would overwrite what they have done.
+        `open_names` maps the hashes ("names") of keys to offsets: from there on, no record of the key counts as done.
+        This adds the key of each unfinished record that later ones of its key may have overtaken: if it runs again, so
+        must they, or it would overwrite what they have done.
         """
         names = dict(open_names)
         for offset, key in self._backlog.overtaken.items():
@@ -108,20 +116,21 @@ class OwnNote:
         )
 
     def _name_keys(self) -> tuple[dict[bytes, int], set[int]]:
-        """Return the first offset for the name of each key with many waiting records, and the offsets of all these.
+        """Find the keys with many waiting records, so that a note of done records can list each such key only once.
 
-        In a note, such a name says that no record of the key is done from that offset on.
+        Return the first waiting offset by the hash ("name") of the key, which says that no record of the key is done
+        from there on. Also return all the offsets that these entries replace.
         """
         earlier = None if self._inherited is None else self._inherited.done
         open_names = {}
         named_offsets: set[int] = set()
-        for key, line in self._backlog.lines.items():
-            if len(line) < NAMED_RECORDS_MIN or isinstance(key, int):  # an offset stands in for a missing key
+        for key, waiting in self._backlog.lines.items():
+            if len(waiting) < NAMED_RECORDS_MIN or isinstance(key, int):  # an offset stands in for a missing key
                 continue
             name = name_key(key)
             # Before this offset, an earlier owner may have done records of the key.
             first_offset = 0 if earlier is None else earlier.open_names.get(name, earlier.end)
-            offsets = [item.offset for item in line if first_offset <= item.offset < self.own_end]
+            offsets = [item.offset for item in waiting if first_offset <= item.offset < self.own_end]
             if len(offsets) >= NAMED_RECORDS_MIN:
                 open_names[name] = offsets[0]
                 named_offsets.update(offsets)

@@ -9,7 +9,7 @@ import time
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from redbroker.engine.rules.skipped_events import (
     FEW_CHARACTERS_MAX,
@@ -18,9 +18,6 @@ from redbroker.engine.rules.skipped_events import (
     ResetLimit,
     SkippedRange,
 )
-
-if TYPE_CHECKING:
-    pass
 
 
 class TakenCopy(NamedTuple):
@@ -74,12 +71,17 @@ class PartitionLedger:
         self._undecodable_count += 1
 
     def advance(self, offset: int, reset_limit: ResetLimit | None) -> None:
-        """Put what has happened before `offset` into the ledger, with this `reset_limit`, and update `encoded`."""
+        """Update the ledger, which is the end of the metadata (`encoded`), for a commit at `offset`.
+
+        It gets the events before `offset` that were skipped for lack of a handler, and how far the handler has got
+        resent ones (the cursors). It also counts undecodable records, and has `reset_limit`: what `auto_offset_reset`
+        must not skip.
+        """
         has_events = self._undecodable_count or self.skips or self._taken_copies
         if not has_events and reset_limit == self._ledger.reset_limit:
             return
         self._ledger.reset_limit = reset_limit
-        if self._undecodable_count:  # whatever their offsets are: a note of done records can cover them
+        if self._undecodable_count:  # also those after `offset`: if the commit lists them as done, none is read again
             self._ledger.count_drops("failed", self._undecodable_count, int(time.time() * 1000))
             self._undecodable_count = 0
         self._store_skips(offset)
@@ -95,7 +97,11 @@ class PartitionLedger:
         self.encoded = self._ledger.encode()
 
     def _store_skips(self, end_offset: int) -> None:
-        """Move the skipped events before `end_offset` into the ledger. Each extends a range, or begins a new one."""
+        """Move the skipped events before `end_offset` from `skips` into the ledger, which the next commit stores.
+
+        The ledger has ranges of offsets in which all events of one type were skipped, so that they can be resent. Each
+        event extends the last range of its type, or else begins a new one.
+        """
         passed_count = bisect_left(self.skips, (end_offset,))
         if not passed_count:
             return

@@ -58,7 +58,11 @@ class Note(NamedTuple):
         return cls(find_done_end(offset, metadata), done.pack() if done else "", parse_pointer(offset, metadata))
 
     def format(self, offset: int) -> str:
-        """Return the words for the metadata of a commit at `offset`; "" if that offset covers all of the note."""
+        """Return the words for the metadata of a commit at `offset`, which say which later records are done.
+
+        They have the packed list, a pointer to a list that is stored apart, or both. Return "" if `offset` covers all
+        of it.
+        """
         if self.end <= offset:
             return ""
         words = [format_done(offset, self.packed)] if self.packed else []
@@ -156,7 +160,7 @@ class PartitionNotes:
         self.note = NO_NOTE if inherited is None else Note.parse(inherited.commit.offset, inherited.commit.metadata)
         """For the next commit."""
         self.is_full = False
-        """Whether the note must fit into the metadata, and has hardly any room left there."""
+        """Whether the note must fit into the metadata, and has hardly any room left there. Then reading pauses."""
         self.own_end = 0
         """This member has described the records before this offset. Its later notes describe at least these."""
         self._is_owned = True
@@ -178,8 +182,8 @@ class PartitionNotes:
         unmeasured_max = max(UNMEASURED_MIN, len(backlog.unfinished) * UNMEASURED_SHARE)
         return self.tries.count_untried(backlog.done_count) >= unmeasured_max
 
-    def note_offset(self, offset: int) -> None:
-        """Note the offset of the next commit. If that covers all done records, no note takes any room."""
+    def clear_full_if_covered(self, offset: int) -> None:
+        """Clear `is_full` if a commit at `offset` covers all done records, because it then needs no note."""
         if self.done_end <= offset:
             self.is_full = False
 
@@ -193,68 +197,76 @@ class PartitionNotes:
         self._is_owned = False
 
     async def renew(self, timeout_s: float) -> None:
-        """Make `note` say what is done now: in the metadata if that is small, and else in a journal.
+        """Update `self.note`, with which the next commit says which records after its offset are done.
+
+        A small note goes into the commit's metadata. A large one goes into a journal in Redis, and the metadata only
+        points to it. Either clears `is_full`, which pauses reading while the note has no room to grow.
 
         If the journal cannot be written within `timeout_s`, the old note stays, and a later commit tries again.
         """
         if not self._is_owned:  # it was lost before this task began
             return
-        if not self._journals.is_supported:
+        if not self._journals.is_supported:  # as on Apache Kafka
             self.renew_in_metadata()
             return
-        own_note = self._begin_try()
-        if own_note.open_count <= SMALL_RECORDS_MAX and self._put_in_metadata(own_note.describe()):
+        done_now = self._begin_new_note()
+        if done_now.open_count <= SMALL_RECORDS_MAX and self._put_in_metadata(done_now.describe()):
             self.is_full = False
             return
         note = None
         try:
             async with asyncio.timeout(timeout_s):
-                note = await self._write_journal(own_note)
+                note = await self._write_journal(done_now)
         except (KafkaError, TimeoutError) as error:
             log.debug("%s: the journal of done records cannot be written: %r", self._partition, error)
             if isinstance(error, KafkaError) and not error.retriable:
                 self.renew_in_metadata()
                 return
         if note is None:
-            self.tries.ask_for_another()
-            self.tries.delay_next(own_note.open_count)
+            self.tries.ask_for_another()  # even if no further record is done
+            self.tries.delay_next(done_now.open_count)  # each try goes over all unfinished records, which takes time
         else:
             self.note = note
             self.is_full = False
 
     def renew_in_metadata(self) -> None:
-        """Make `note` say what is done now, if that fits into the metadata, and set `is_full`.
+        """Update `self.note`, the list of records done after the committed offset, if it fits into the metadata.
 
-        A key with many waiting records is named in place of them only to save room: a lag cannot count these records.
+        Set `is_full`, which pauses reading, if it nearly fills its room there. Only then try a shorter form, with one
+        entry for each key that has many waiting records: reports of the lag cannot count the records in such an entry.
         """
         full_length = self._measure_room() * FULL_SHARE
-        own_note = self._begin_try()
-        done = own_note.describe()
+        done_now = self._begin_new_note()
+        done = done_now.describe()
         length = len(done.pack())
         if length > full_length:
-            done_with_names = own_note.describe(names_keys=True)
+            done_with_names = done_now.describe(names_keys=True)
             length_with_names = len(done_with_names.pack())
             if length_with_names < length:
                 done = done_with_names
                 length = length_with_names
         self.is_full = length > full_length
-        self.tries.delay_next(len(self.backlog.unfinished))
+        self.tries.delay_next(len(self.backlog.unfinished))  # each try goes over all of these, which takes time
         self._put_in_metadata(done)
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _begin_try(self) -> OwnNote:
-        """Note a try to make a new note, advance `own_end`, and return what is done now."""
-        own_note = OwnNote(
+    def _begin_new_note(self) -> OwnNote:
+        """Return which records are done now, from which the caller makes a new note for the commits.
+
+        Remember how far that reaches (`own_end`), so that no later note describes less. Also remember how many records
+        are done, so that no further try is due until more are.
+        """
+        done_now = OwnNote(
             self.backlog,
             self.inherited,
             leader_epoch=self._commits.get_leader_epoch(self._partition),
             first_skips=self._skipped_events.find_first_skips(self._partition),
             earlier_end=self.own_end,
         )
-        self.own_end = own_note.own_end
-        self.tries.note_try(own_note.done_count)
-        return own_note
+        self.own_end = done_now.own_end
+        self.tries.note_try(done_now.done_count)
+        return done_now
 
     def _put_in_metadata(self, done: DoneRecords) -> bool:
         """Make this the note of the next commit. Return False, and keep the old note, if the metadata has no room."""
@@ -264,15 +276,16 @@ class PartitionNotes:
         self.note = Note(done.end, packed, done_count=self.backlog.done_count, is_own_done=done.contains)
         return True
 
-    async def _write_journal(self, own_note: OwnNote) -> Note | None:
-        """Store what is done in the journal, and return the note that points to it, or None. Raises KafkaError.
+    async def _write_journal(self, done_now: OwnNote) -> Note | None:
+        """Store which records are done in a journal in Redis, and return the note with which a commit points to it.
 
-        If Redis has lost earlier entries of the journal, try once more with a new one.
+        If Redis has lost earlier entries of the journal, try once more with a new one, unless the partition is lost.
+        Return None if nothing was stored. Raises KafkaError.
         """
-        pointer = await self.journal.write(own_note)
+        pointer = await self.journal.write(done_now)
         if pointer is None and self._is_owned:
-            own_note = self._begin_try()
-            pointer = await self.journal.write(own_note)
+            done_now = self._begin_new_note()
+            pointer = await self.journal.write(done_now)
         if pointer is None:
             return None
-        return Note(pointer.end, pointer=pointer, done_count=own_note.done_count, is_own_done=self.journal.contains)
+        return Note(pointer.end, pointer=pointer, done_count=done_now.done_count, is_own_done=self.journal.contains)

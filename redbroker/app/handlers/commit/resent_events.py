@@ -46,43 +46,52 @@ class ResentEvents:
     async def screen(self, record: ConsumerRecord) -> ConsumerRecord:
         """Return a record of a retry topic as it is, unless it is a resent event that the handler must not get.
 
-        Such a copy is returned with `NO_GROUP` in its headers, so that it only moves the offset. That loses nothing:
-        its event still counts as skipped, and can be resent. Call this in the order of the offsets.
+        `group resend-skipped` sends copies of events that had no handler, each with its position in a header (a
+        "ticket"). A copy that is a duplicate, out of order or still without a handler is returned with `NO_GROUP` in
+        its headers, so that it only moves the offset. That loses nothing: an event that was not handled still counts as
+        skipped, and can be resent. Call this in the order of the offsets.
         """
         ticket = read_ticket(record.headers) if record.topic.endswith(RERUN_SUFFIX) else None
-        if ticket is None or await self._take(record, ticket):
+        if ticket is None or await self._accept_if_next(record, ticket):
             return record
         group_header = HEADER_PREFIX + "group"
         headers = [(name, NO_GROUP if name == group_header else value) for name, value in record.headers]
         return record._replace(headers=headers)
 
-    async def _take(self, record: ConsumerRecord, ticket: Ticket) -> bool:
-        """If a copy is the next one of its range and has a handler, move the cursor past it, and return True."""
+    async def _accept_if_next(self, record: ConsumerRecord, ticket: Ticket) -> bool:
+        """Return whether the handler gets this copy of an event that the group once skipped, and note it if so.
+
+        The `ticket` in its header names a range of skipped events, and its position there. The range's cursor says how
+        far the handler has got these. Only the copy at the cursor is accepted, and moves it: so none is handled twice
+        or out of order. If that copy has no handler, the cursor stays, so the later ones are refused, too. All can be
+        resent.
+        """
         ledger = self._ledgers.get(TopicPartition(record.topic, record.partition))
         if ledger is None:  # the partition was revoked
             return False
         if ticket.range_id not in ledger.cursors:
             try:
-                await self._begin_range(ledger, ticket.range_id)
+                await self._load_cursor(ledger, ticket.range_id)
             except KafkaError as error:
                 log.warning("Group %r: a resent event stays skipped: %s", self._subscription.group, error)
                 return False
-        cursor = ledger.cursors[ticket.range_id]
+        cursor = ledger.cursors[ticket.range_id]  # None if the range is gone, or commits have no room for its cursor
         next_cursor = None if cursor is None else ticket.advance(cursor)
         if next_cursor is None or not await self._can_handle(record):
             return False
         ledger.take_copy(TakenCopy(record.offset, ticket.range_id, next_cursor))
         return True
 
-    async def _begin_range(self, ledger: PartitionLedger, range_id: str) -> None:
-        """Read from all commits of the group how many events of a range it has got, and note that in `ledger`.
+    async def _load_cursor(self, ledger: PartitionLedger, range_id: str) -> None:
+        """Put the cursor of a range of skipped events into `ledger`: how far the group has got them since, as copies.
 
-        If the range no longer exists, or the metadata has no room for its cursor, note that no copy can be taken.
+        The range is in the commit of one partition and its cursors are in others, so read all commits of the group. If
+        the range no longer exists, or the metadata has no room for its cursor, the cursor is None: no copy is accepted.
         """
         commits = await self._engine.offsets.fetch(self._subscription.group)
         stored_ledgers = [parse_ledger(commit.metadata) for commit in commits.values()]
         ranges = {skipped.id: skipped for stored in stored_ledgers for skipped in stored.ranges}
-        ledger.keep_cursors(ranges)
+        ledger.keep_cursors(ranges)  # drops those of ranges that are gone, which makes room
         skipped = ranges.get(range_id)
         if skipped is None:
             cursor = None
@@ -102,7 +111,7 @@ class ResentEvents:
     async def _can_handle(self, record: ConsumerRecord) -> bool:
         """Return False if this process would skip a record again, because its type has no handler."""
         handler = self._subscription.handler
-        if not isinstance(handler, EventGroup):
+        if not isinstance(handler, EventGroup):  # a single handler takes all types
             return True
         await self._subscription.topic.load_schemas([record])
         event_type: Any

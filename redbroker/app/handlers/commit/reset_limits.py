@@ -46,7 +46,11 @@ class ResetLimits:
         """The partitions whose commits by this member have a limit."""
 
     def note_assigned(self, partitions: Iterable[TopicPartition]) -> None:
-        """Forget what was known of these partitions. At first, and in a recreated topic, count its partitions."""
+        """Forget what was known of these partitions. At first, and in a recreated topic, count its partitions.
+
+        Partitions beyond that count are added later, and are read from their start whatever `auto_offset_reset` says.
+        If that option skips no records anyway, no count is needed.
+        """
         for partition in partitions:
             self._held_ends.pop(partition, None)
             self._advanced.discard(partition)
@@ -56,7 +60,13 @@ class ResetLimits:
             self._partition_count = topic.partitions
 
     def advance(self, partition: TopicPartition, offset: int, earlier: ResetLimit | None) -> ResetLimit | None:
-        """Note how far a waiting record holds up a partition, and return the limit for its commit at `offset`."""
+        """Return what a commit at `offset` must store so that `auto_offset_reset` skips no record that the group needs.
+
+        That is the smallest known count of the topic's partitions, since further ones are read from their start. And it
+        is `held_end`: where the log ended when a waiting record last kept the commit from advancing, or 0 once `offset`
+        has reached that. `earlier` is the limit of the previous commit. Return None if a reset skips nothing in this
+        partition.
+        """
         if not self._applies_to(partition):
             return None
         self._advanced.add(partition)
@@ -83,7 +93,10 @@ class ResetLimits:
     # --- what the fetcher asks -----------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Learn from all commits of the group how many partitions the topic had at first. Raises KafkaError."""
+        """Learn from all commits of the group how many partitions the topic had at first. Raises KafkaError.
+
+        Partitions that were added since are read from their start, whatever `auto_offset_reset` says.
+        """
         group = self._consumer.config.group_id
         assert group is not None
         for partition, commit in (await self._engine.offsets.fetch(group)).items():
@@ -96,7 +109,11 @@ class ResetLimits:
         return self._applies_to(partition) and partition.partition >= self._partition_count
 
     def was_held_up(self, partition: TopicPartition, log_start_offset: int) -> bool:
-        """Return whether all deleted records of a partition had arrived while a record waited, or before."""
+        """Return whether retention has deleted unread records before `log_start_offset` because a record waited.
+
+        Reading then continues at the log's start, and `auto_offset_reset` does not apply. That is so if a record holds
+        up the commit now, or if the log starts no later than where it ended during such a wait.
+        """
         if not self._applies_to(partition):
             return False
         if self._is_held(partition):
@@ -105,7 +122,8 @@ class ResetLimits:
         if commit := self._consumer.commits.start_commits.get(partition):
             if limit := _parse_limit(commit.metadata):
                 held_ends.append(limit.held_end)
-            done_end = find_done_end(commit.offset, commit.metadata)  # a commit can have a note, and no limit
+            # Records that are done after the committed offset show a wait, too, even if the commit has no limit.
+            done_end = find_done_end(commit.offset, commit.metadata)
             if done_end > commit.offset:
                 held_ends.append(done_end)
         return log_start_offset <= max(held_ends)

@@ -55,12 +55,15 @@ class SkippedEvents:
     async def load_ledger(self, partition: TopicPartition, offset: int) -> Ledger:
         """Return the ledger with which this member continues a newly assigned partition at `offset`.
 
-        Remove the ranges whose events were all resent. If room is scarce, also remove those that the log has deleted.
+        The ledger is the part of a commit's metadata that lists, as ranges of offsets, the events that were skipped for
+        lack of a handler. Remove the ranges whose events were all resent and handled. If room is scarce, also remove
+        those that the log has deleted.
         """
         ledger = self._parse_stored(partition)
         ledger.take_over(offset, self._has_handler, self._is_declared)
         ledger.forget_old_drops(int(time.time() * 1000))
         is_crowded = ledger.overflow is not None or ledger.reserved_characters > self._characters_max / 2
+        # A range is closed once its type has a handler (or by a seek), so its events may have been resent since.
         if is_crowded or any(skipped.is_closed for skipped in ledger.ranges):
             try:
                 async with asyncio.timeout(LOAD_S):
@@ -86,7 +89,11 @@ class SkippedEvents:
         self.ledgers.pop(partition, None)
 
     def advance(self, partition: TopicPartition, offset: int) -> str:
-        """Put what has happened before `offset` into the ledger, and return it as the end of a commit's metadata."""
+        """Return the end of the metadata of a commit at `offset` (the "ledger"), after bringing it up to date.
+
+        It says which events before `offset` were skipped for lack of a handler, and which records `auto_offset_reset`
+        must not skip (the `reset_limit`).
+        """
         ledger = self.ledgers.get(partition)
         if ledger is None:  # no record has arrived, so only the limit for `auto_offset_reset` can have changed
             stored = self._parse_stored(partition)
@@ -118,7 +125,10 @@ class SkippedEvents:
         return ledger is not None and bool(ledger.cursors)
 
     async def read_type_name(self, record: ConsumerRecord) -> str | None:
-        """Return the name under which a record would be noted as skipped; None if this process cannot know it."""
+        """Return the name of an event's type, as commits store it if the event is skipped for lack of a handler.
+
+        Return None if the subscription has one handler for all types, or if the record cannot be decoded.
+        """
         if self._types is None:
             return None
         await self._subscription.topic.load_schemas([record])
