@@ -66,14 +66,14 @@ class Committer:
                 return
         if self._buffer is None:
             await asyncio.sleep(COMMIT_S)
-        else:
+        else:  # with `exactly_once`, results are visible only after their commit, so it comes sooner
             await _wait_for_results(self._buffer.finished)
 
     def _is_idle(self) -> bool:
         """Return whether all is done and committed, so that only new records, positions or partitions need a commit."""
         if not self._reader.is_waiting_for_records:
             return False
-        if self._buffer is not None and self._buffer.finished.is_set():
+        if self._buffer is not None and self._buffer.finished.is_set():  # a handler has finished since the last wait
             return False
         offsets = self._reader.find_committable_offsets()
         return self._reader.is_all_done(offsets) and not self._commits.has_changes(offsets)

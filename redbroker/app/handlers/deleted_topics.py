@@ -98,10 +98,10 @@ class DeletedTopics:
                 )
             else:
                 log.warning("%s: the topic %s %s. Any records that were not read are gone.", self._name, name, event)
-        self.add([self._source])
+        self.add([self._source])  # if the subscribed topic was replaced, watch the new one
 
     def _count_unfinished(self, topic: Topic) -> int:
-        """Return how many offsets of this member's partitions of a topic are not done. Some may be markers."""
+        """Return how many offsets of this member's partitions of a topic are not done. Some may hold no record."""
         count = 0
         for state in self._consumer._partitions.values():
             if state.topic is not None and state.topic.id == topic.id and state.has_position:

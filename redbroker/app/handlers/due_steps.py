@@ -64,9 +64,10 @@ class DueSteps:
     def _list_unfinished_records(self, done_offsets: Mapping[TopicPartition, int]) -> list[DueStep]:
         """Return the step `handle` for the first polled record of each partition that is not done.
 
-        It is a stall after `limit_s`. A call that seems to hang is on the list of problems earlier, after `listed_s`.
+        A step is work that should advance. It is reported as a stall if it has not for `limit_s`. A call that seems to
+        hang is on the list of problems earlier, after `listed_s`.
         """
-        if self._executor.is_idle and not self._executor.held_back:
+        if self._executor.is_idle and not self._executor.held_back:  # no call runs or is due, and no retry waits
             return []
         limit_s = max(STALLED_S, self._subscription.stuck_after_s)
         # A record that waits for its batch or its retry does not hang. A raised limit says that calls may be long.
@@ -88,5 +89,5 @@ class DueSteps:
         """
         partitions = self._executor.outage_partitions
         if self._subscription.options["retry"].attempts > USUAL_ATTEMPTS_MAX:
-            partitions |= self._executor.get_held_backlogs().keys() - self._read_limits.reached
+            partitions |= self._executor.get_backlogs_after_failure().keys() - self._read_limits.reached
         return partitions

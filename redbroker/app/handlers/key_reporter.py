@@ -59,7 +59,7 @@ class KeyReporter:
         self._requests = KeyRequests(executor, requested_records)
         self._stored_answers: dict[str, Answer] = {}  # to the requests of operators, as of the last report
         self._is_due = asyncio.Event()
-        self._lasting_keys: list[ReportedKey] = []  # those of the last report that need a fix
+        self._keys_needing_fix: list[ReportedKey] = []  # those of the last report that need a fix
         self._former_keys: list[ReportedKey] = []  # such keys of partitions that have left the reports
 
     def wake(self) -> None:
@@ -71,32 +71,39 @@ class KeyReporter:
         await repeat_after(f"The report of waiting keys of group {self._group!r}", self._report, self._is_due.wait)
 
     async def _report(self) -> None:
-        """Exchange one report, and wait until the next one may follow. That also makes up for a failure."""
+        """Carry out the requests of operators, store a report for them of the keys that wait after failures, and pause.
+
+        Operators ask to try such keys now, or to make dead letters of their records. The answers count the outcomes.
+        Another round follows while keys wait, a request is unfinished, or an answer is not stored, also after an error.
+        """
         self._is_due.clear()
         if self._executor.waiting_key_count:
             self.wake()
         membership = self._consumer.membership
-        if membership is not None:
+        if membership is not None:  # requests and reports belong to a member of the group
             try:
-                await self._follow_given_up(membership.member_id)
-                await self._follow_requests(membership.member_id)
-                await self._store(membership.member_id)
+                await self._give_up_requested_records(membership.member_id)
+                await self._begin_requests(membership.member_id)
+                await self._store_report(membership.member_id)
             except KafkaError as error:
                 log.debug("Group %r: its waiting keys cannot be reported: %s", self._group, error)
         if self._requests.is_busy or self._requests.answers != self._stored_answers:
             self.wake()
         await asyncio.sleep(REFRESH_S)
 
-    async def _follow_requests(self, member_id: str) -> None:
-        """Begin the new requests for this member. One may also come just after its last key has gone on."""
+    async def _begin_requests(self, member_id: str) -> None:
+        """Load what operators have newly asked of this member, and begin it: to try waiting keys now, or give them up.
+
+        It loads them even if no key waits: a request may come just after the last one has gone on, and needs an answer.
+        """
         request = ReportRequest(self._group, options={"member": member_id})
         asked_ms = self._executor.now_ms()
         rows = await load_report(self._engine, catalog.GROUP_KEY_REQUESTS, load_requests, request)
         if await self._requests.begin_new(rows or [], asked_ms, has_dlq=self._dlq is not None):
             await asyncio.sleep(GAP_S)  # quick attempts show in this report already
 
-    async def _follow_given_up(self, member_id: str) -> None:
-        """Give up the single records for which operators have asked this member."""
+    async def _give_up_requested_records(self, member_id: str) -> None:
+        """Give up the single failed records for which operators have asked this member. That needs a `dlq`."""
         if not (self._dlq and self._executor.waiting_key_count):
             return
         request = ReportRequest(self._group, options={"member": member_id})
@@ -110,8 +117,11 @@ class KeyReporter:
                 self._requested_records.give_up(partition, offset)
         await asyncio.sleep(GAP_S)  # a quick last attempt shows in this report already
 
-    async def _store(self, member_id: str) -> None:
-        """Store this member's report of its waiting keys, and its answers to requests if these are open or new."""
+    async def _store_report(self, member_id: str) -> None:
+        """Store for operators which keys of this member wait after failures, and what has become of their requests.
+
+        These answers are stored only while a request is unfinished, or if they have changed.
+        """
         self._requests.update_answers()
         keys = _choose_keys(self._executor)
         await self._store_former_keys(member_id, keys)
@@ -126,21 +136,25 @@ class KeyReporter:
     async def _store_former_keys(self, member_id: str, keys: list[ReportedKey]) -> None:
         """Store a second report with the keys that needed a fix, of each partition that is no longer among `keys`.
 
-        Such a partition may only have moved to another member, where its records have not failed yet. This also
-        remembers which of `keys` need a fix, for the next call.
+        A key needs a fix if it has failed for long, and not because of an outage. Operators should go on seeing it: its
+        partition may only have moved to another member, where its records have not failed yet. This also remembers
+        which of `keys` need a fix, for the next call.
         """
         partitions = {(key.topic, key.partition) for key in keys}
-        ended_keys = [key for key in self._lasting_keys if (key.topic, key.partition) not in partitions]
+        ended_keys = [key for key in self._keys_needing_fix if (key.topic, key.partition) not in partitions]
         if ended_keys:
             former_keys = [*ended_keys, *self._former_keys][:KEYS_MAX]
             report = encode_key_report(KeyReport(len(former_keys), self._dlq, former_keys))
             await self._engine.store_group_reports(self._group, "outages", {member_id + FORMER_SUFFIX: report})
             self._former_keys = former_keys
-        self._lasting_keys = [key for key in keys if key.needs_fix(time.time() * 1000)]
+        self._keys_needing_fix = [key for key in keys if key.needs_fix(time.time() * 1000)]
 
 
 def _choose_keys(executor: Executor) -> list[ReportedKey]:
-    """Return the oldest keys of each cause in turn, so that a frequent error does not hide a rare one."""
+    """Return the waiting keys to show to operators: the oldest of each cause in turn.
+
+    A cause is an error without its message. So a frequent error does not hide a rare one.
+    """
     counts = defaultdict[str, int](int)
     candidates = defaultdict[str, list[WaitingKey]](list)
     for work in executor.list_works():

@@ -64,27 +64,34 @@ class KeyRequests:
         return bool(self._open)
 
     async def begin_new(self, rows: Sequence[RequestRow], asked_ms: int, *, has_dlq: bool) -> bool:
-        """Begin the requests that are new, and return whether there were any. They were loaded after `asked_ms`."""
+        """Begin the new requests of operators, and return whether there were any. They were loaded after `asked_ms`.
+
+        A request tries waiting keys now, or gives them up: one more failure then makes a dead letter. It concerns only
+        keys that had failed when it was made. One that cannot be carried out gets no keys, and so an empty answer.
+        """
         new_rows = [row for row in rows if row["id"] not in self._begun_ids]
         for row in new_rows:
             self._begun_ids.append(row["id"])
             gives_up = row["action"] == "give-up"
-            can_follow = has_dlq if gives_up else row["action"] == "try-now"
-            keys = await self._choose_keys(row, until_ms=asked_ms - row["age_ms"]) if can_follow else []
+            can_carry_out = has_dlq if gives_up else row["action"] == "try-now"
+            keys = await self._choose_keys(row, until_ms=asked_ms - row["age_ms"]) if can_carry_out else []
             self._open[row["id"]] = OpenRequest(gives_up, self._start(keys, gives_up=gives_up), Counter())
         return bool(new_rows)
 
     def update_answers(self) -> None:
-        """Add the attempts that have ended since the last call to `answers`, and close the finished requests."""
+        """Add the attempts that have ended since the last call to `answers`, and close the finished requests.
+
+        A request is an operator's, to try waiting keys now or give them up. Its answer counts how their records ended.
+        """
         for request_id, earlier_request in list(self._open.items()):
-            request = self._follow(earlier_request)
+            request = self._count_outcomes(earlier_request)
             self.answers[request_id] = Answer(**request.counts, pending=len(request.keys))
             if request.keys:
                 self._open[request_id] = request
             else:
                 del self._open[request_id]
         if not self._open:
-            self._requested_records.stop_watching()
+            self._requested_records.stop_watching()  # forgets the outcomes of records
         self.answers = dict(list(self.answers.items())[-ANSWERS_MAX:])
 
     async def _choose_keys(self, row: RequestRow, until_ms: int) -> list[ChosenKey]:
@@ -103,7 +110,11 @@ class KeyRequests:
         return keys
 
     def _start(self, keys: list[ChosenKey], *, gives_up: bool) -> list[ChosenKey]:
-        """Let the records run soon. Return the keys with their present waits, without those that are done."""
+        """Let the failed records of these keys run soon, for an operator, and begin to record their outcomes.
+
+        If the request `gives_up`, their next failure makes dead letters, except in a partition that is being revoked.
+        Return the keys without those that are done, each with its present `Wait`, which a new failure will replace.
+        """
         started_keys = []
         for chosen in keys:
             wait = chosen.find_wait()
@@ -117,10 +128,11 @@ class KeyRequests:
         self._executor.run_keys_soon((chosen.work, chosen.key) for chosen in started_keys)
         return started_keys
 
-    def _follow(self, request: OpenRequest) -> OpenRequest:
-        """Return a request with the outcomes of the attempts that have ended, and without their keys.
+    def _count_outcomes(self, request: OpenRequest) -> OpenRequest:
+        """Return an operator's request with the outcomes of the attempts that have ended, and without their keys.
 
-        A record that is to be given up, and waits again, had failed just before the request. Start it once more.
+        Each failure gives a record a new `Wait`. A record that is to be given up becomes a dead letter when it fails.
+        If it waits again instead, it had failed just before the request, so start it once more.
         """
         counts = request.counts.copy()
         pending_keys = []
@@ -135,7 +147,7 @@ class KeyRequests:
                 self._requested_records.end_giving_up(work.partition, chosen.wait.offset)
             elif has_failed_again and not request.gives_up:
                 counts["failed"] += 1
-            elif work.is_removed and chosen.key not in work.backlog.running_keys:
+            elif work.is_removed and chosen.key not in work.backlog.running_keys:  # its partition is revoked
                 counts["moved"] += 1
             elif has_failed_again:
                 repeated_keys.append(chosen)

@@ -44,15 +44,19 @@ class ReadLimits:
         """The partitions that must not be read."""
 
     def update(self, backlogs: Mapping[TopicPartition, Backlog]) -> None:
-        """Set `reached`, from the backlogs in which keys have waited, and note a trouble for each partition there."""
-        counts = {
+        """Set `reached` to the partitions that must not be read, because too much has piled up behind failed records.
+
+        `backlogs` are those with a failure. A partition is on the list of problems (troubles) from when it is at its
+        limit with keys that still wait, until it is read again.
+        """
+        counts = {  # skipped events take memory, too, until a commit passes them
             partition: len(backlog.unfinished) + self._skipped_events.count_skips(partition)
             for partition, backlog in backlogs.items()
         }
         total_count = sum(counts.values())
         reached = set()
         for partition, backlog in backlogs.items():
-            self._notes.measure(partition)
+            self._notes.measure(partition)  # finds out whether its list of done records still fits into a commit
             reason = self._find_reason(partition, counts[partition], total_count)
             if reason is None:
                 continue
@@ -64,6 +68,7 @@ class ReadLimits:
         self.reached = reached
 
     def _note_trouble(self, partition: TopicPartition, backlog: Backlog, reason: str) -> None:
+        """Log that a partition is not read any further, and put that on the list of problems."""
         position = format_record_position(*partition, backlog.unfinished[0])
         self._troubles.note(
             self._build_key(partition),
@@ -78,9 +83,14 @@ class ReadLimits:
         return TroubleKey(self._owner, "read limit", partition)
 
     def _find_reason(self, partition: TopicPartition, count: int, total_count: int) -> str | None:
+        """Return why a partition must not be read any further, or None. It keeps `count` of `total_count` records.
+
+        A note is the list, in a commit, of the records that are done behind one that waits. Without notes, the results
+        of such records stay in the buffer of `exactly_once`, because no commit can cover them.
+        """
         if total_count >= WAITING_RECORDS_MAX and count >= AHEAD_RECORDS_MAX:
             return f"{WAITING_RECORDS_MAX:,} records wait in this process"
-        # What an inherited note says of its keys goes away only when all its records are read.
+        # While catching up with the previous owner's note, read on: the note shrinks only when its end is reached.
         if self._notes.is_full(partition) and partition not in self._notes.catching_up:
             return "so many keys wait that a commit cannot note what is done"
         if self._buffer is not None and not self._notes.is_writing(partition):

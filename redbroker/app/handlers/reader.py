@@ -77,7 +77,10 @@ class RecordReader:
         """Whether a poll is running. Only then is it certain that each polled record has reached the executor."""
 
     async def run(self) -> None:
-        """Poll records and submit them to the executor, until cancelled."""
+        """Poll records and submit them to the executor, until cancelled.
+
+        A partition that is revoked or paused meanwhile is dropped: the rest of its records in that poll are ignored.
+        """
         while True:
             try:
                 records = await self._poll()
@@ -87,7 +90,7 @@ class RecordReader:
                 continue
             self._last_poll = records
             self._dropped_partitions.clear()
-            if self._buffer is not None:
+            if self._buffer is not None:  # with `exactly_once`, results wait there for their transaction
                 await self._buffer.wait_for_space()
             for record in records:
                 await self._submit_if_due(record)
@@ -106,7 +109,7 @@ class RecordReader:
             self._due_times.forget(partition)
             self._pauses.forget(partition)
         offsets = await self._executor.remove(partitions, drain_s)
-        self._loader.keep_only(self._executor.get_held_backlogs())
+        self._loader.keep_only(self._executor.get_backlogs_after_failure())
         return offsets
 
     # --- how far the partitions are ------------------------------------------------------------------------------
@@ -122,13 +125,17 @@ class RecordReader:
         for partition, offset in offsets.items():
             if self._executor.all_done(partition):
                 offsets[partition] = max(offset, self._consumer.polled_to(partition))
+        # These have had no record for a handler, and `_begin_commits_without_records` has asked for a commit.
         for partition in self._partitions_without_records & self._commits.partitions.keys():
             offsets[partition] = self._consumer.polled_to(partition)
         return offsets
 
     def find_unfinished_offset(self, partition: TopicPartition) -> int:
-        """Return the offset of the first record of an assigned partition that is not done."""
-        owned = self._commits.partitions.get(partition)
+        """Return the offset of the first record of an assigned partition that is not done.
+
+        If it has had no record, or all are done, that is where polling continues.
+        """
+        owned = self._commits.partitions.get(partition)  # has the committed or first offset. None before any record
         done_offsets = self._executor.committable()
         if owned is None or partition in self._partitions_without_records:
             return self._consumer.polled_to(partition)
@@ -161,7 +168,7 @@ class RecordReader:
         if not partitions <= self._consumer.assignment():
             return False
         # A partition that is full of waiting keys is not read further, however long the test waits.
-        partitions -= self._executor.get_held_backlogs().keys() & self._executor.full_partitions
+        partitions -= self._executor.get_backlogs_after_failure().keys() & self._executor.full_partitions
         if not partitions:
             return True
         end_offsets = await self._consumer.end_offsets(*partitions)
@@ -183,9 +190,9 @@ class RecordReader:
     async def _submit_if_due(self, record: ConsumerRecord) -> None:
         """Give a polled record to the executor. If it is a retry that is not due, pause its partition instead."""
         partition = TopicPartition(record.topic, record.partition)
-        if partition in self._dropped_partitions:
+        if partition in self._dropped_partitions:  # revoked or paused since the poll, so the record is read again later
             return
-        if record.topic != self._subscription.topic.name:
+        if record.topic != self._subscription.topic.name:  # a retry. One of another group is skipped, so need not wait
             history = parse_history(record)
             due_ms = self._due_times.compute_ms(partition, record, history)
             if due_ms > self._clock.now_ms() and not self._subscription.is_other_group(history.group):
@@ -214,18 +221,18 @@ class RecordReader:
             await self._commits.start(partition, record.offset)
             if partition in self._dropped_partitions:
                 return
-        if record.topic != self._subscription.topic.name:
+        if record.topic != self._subscription.topic.name:  # a retry, or a skipped event that an operator has sent again
             record = await self._resent_events.screen(record)
             if partition in self._dropped_partitions:
                 return
         if partition not in self._executor.partitions:
             backlog = self._executor.add_partition(partition, record.offset)
             self._done_notes.begin(partition, record.offset, backlog)
-        if partition in self._done_notes.catching_up:
+        if partition in self._done_notes.catching_up:  # the previous owner's commit lists done records from here on
             is_done = await self._done_notes.pass_over(partition, record, end_offset)
             if is_done or partition in self._dropped_partitions:
                 return
-        key = record.key or self._choose_key(record)  # saves a call for most records
+        key = record.key or self._choose_key(record)  # that is for records without a key
         self._executor.submit(partition, key, record, end_offset)
 
     # --- after each poll -----------------------------------------------------------------------------------------
@@ -235,14 +242,17 @@ class RecordReader:
 
         Also free the values that the loader has read again, in partitions where no key waits.
         """
-        backlogs = self._executor.get_held_backlogs()
+        backlogs = self._executor.get_backlogs_after_failure()
         self._loader.keep_only(backlogs)
         if backlogs or self._read_limits.reached:
             self._read_limits.update(backlogs)
             self._executor.limit_reading(self._read_limits.reached)
 
     async def _begin_commits_without_records(self) -> None:
-        """Let the next commit include the partitions that need one, although they have had no record for a handler."""
+        """Let the next commit include the partitions that need one, although they have had no record for a handler.
+
+        Their commit does not say yet what `auto_offset_reset` must not skip, or lags behind transaction markers.
+        """
         for partition in self._partitions_without_records - self._commits.partitions.keys():
             if partition not in self._partitions_without_records:  # revoked during an earlier round of this loop
                 continue
@@ -262,6 +272,7 @@ class RecordReader:
         commits = self._consumer.commits
         if not commits.has_commit(partition):
             return False
-        if self._commits.find_reset_position(partition) is not None:  # the next commit stores that position anyway
+        # If `auto_offset_reset` has moved the partition, the next commit stores that position anyway.
+        if self._commits.find_reset_position(partition) is not None:
             return False
         return bool(commits.list_due_steps({partition: self._consumer.polled_to(partition)}))

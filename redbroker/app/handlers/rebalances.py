@@ -90,7 +90,7 @@ class Rebalances(RebalanceListener):
         self._group_start.note_assigned(partitions)
         self._reset_limits.note_assigned(partitions)
         self._deleted_topics.add({partition.topic for partition in partitions})
-        if self._consumer.config.auto_offset_reset != "earliest":
+        if self._consumer.config.auto_offset_reset != "earliest":  # `earliest` skips nothing anyway
             for partition in self._restart_positions.keys() & partitions:
                 start = self._restart_positions[partition]
                 self._consumer.default_to_offset(partition, start.offset, leader_epoch=start.leader_epoch)
@@ -99,7 +99,10 @@ class Rebalances(RebalanceListener):
             self._consumer.default_to_beginning(*retry_partitions)
 
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
-        """Start no more handlers, let running ones finish within `drain_s`, and commit."""
+        """Start no more handlers, let running ones finish within `drain_s`, and commit.
+
+        If the commit fails because the partitions are lost already, that is only logged.
+        """
         revoked = list(partitions)
         offsets = await self._stop_partitions(revoked, self._subscription.drain_s)
         try:
@@ -126,7 +129,7 @@ class Rebalances(RebalanceListener):
         with self._warn_of_interrupted():
             offsets = await self._reader.remove_partitions(partitions, drain_s)
         for partition in partitions:
-            self._requested_records.end_giving_up_in(partition)
+            self._requested_records.end_giving_up_in(partition)  # forgets operators' requests to make dead letters
         return offsets
 
     # --- at a stop -----------------------------------------------------------------------------------------------
@@ -174,7 +177,7 @@ class Rebalances(RebalanceListener):
             log.warning("%s: running calls were cancelled (%d). Their records are handled again.", self._name, count)
 
     def _warn_of_repeats(self, partitions: Iterable[TopicPartition]) -> None:
-        """Log the partitions whose last commit does not note all that is done behind a waiting record."""
+        """Log the partitions whose last commit does not list all records that are done behind one that waits."""
         for partition in partitions:
             if (offset := self._done_notes.find_repeated_offset(partition)) is not None:
                 self.repeated_partition_count += 1

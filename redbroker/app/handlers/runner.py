@@ -192,7 +192,7 @@ class SubscriptionRunner(Runner):
         """Subscribe, and start the tasks that read, commit, delete finished retries, and watch for problems."""
         topic = self.subscription.topic.name
         group = self.subscription.group
-        self.consumer._fetcher.reset_exceptions = self._reset_limits
+        self.consumer._fetcher.reset_exceptions = self._reset_limits  # where `auto_offset_reset` must skip nothing
         self.consumer.subscribe([topic], pattern=build_retry_pattern(topic, group), listener=self.rebalances)
         loops = (
             self.reader.run(),
@@ -213,7 +213,7 @@ class SubscriptionRunner(Runner):
         self._chain.close()
         await self.outages.close()
         self._read_limits.update({})  # takes its partitions off the list of problems
-        if self._supervisor.failure is not None:
+        if self._supervisor.failure is not None:  # it stops because of an error, and may be restarted
             offsets = self.rebalances.save_restart_positions(offsets)
         await self.rebalances.commit_last(offsets)
         if self.buffer is not None:
@@ -344,7 +344,11 @@ class SubscriptionRunner(Runner):
     def _make_commits(
         self, redelivery_lock: asyncio.Lock, restart_positions: dict[TopicPartition, OffsetAndMetadata]
     ) -> SubscriptionCommits:
-        """Return the part that commits offsets, and counts deliveries."""
+        """Return the part that commits offsets, and counts deliveries, to find a record that kills its process.
+
+        With `keep_order`, handlers run far ahead of a key that waits. If commits have no notes, which list the done
+        records after their offset, deliveries must be counted that far ahead.
+        """
         subscription = self.subscription
         is_ahead_without_notes = subscription.options["retry"].keep_order and not _writes_notes(subscription)
         return SubscriptionCommits(
@@ -516,7 +520,7 @@ def _make_consumer(subscription: Subscription, instance: RunningInstance, app_se
         **settings,
     )
     consumer._label = build_own_label(instance.service_name, format_function_names(subscription.functions.values()))
-    consumer.commits.restarts_after_truncation = True
+    consumer.commits.restarts_after_truncation = True  # a truncated partition is lost and assigned anew
     # Retry topics are mostly idle. `uniform` would count their partitions as work; `range` divides each topic.
     if any(subscription.has_work_in(name) for name in instance.connection.engine.topics.all()):
         consumer._default_assignor = "range"

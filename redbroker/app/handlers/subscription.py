@@ -211,8 +211,8 @@ class Subscription:
                 "exactly_once and inbox cannot be combined: what the handler sends is part of the database's"
                 " transaction. Fix: remove exactly_once, and give the readers of its results an inbox, too."
             )
-        if not isinstance(self.handler, EventGroup):  # it checks each of its handlers
-            inbox._wrap_handler(self.handler, self.options["to"])
+        if not isinstance(self.handler, EventGroup):  # a group checks each of its handlers itself
+            inbox._wrap_handler(self.handler, self.options["to"])  # only for its TypeError if the handler does not fit
 
     def _check_settings(self) -> None:
         """Raise SettingsError for a wrong setting of the consumer. For a misspelt name, it suggests arguments, too."""

@@ -203,7 +203,7 @@ class DoneNotes:
         notes = self._partitions.get(partition)
         if notes is None:
             return False
-        return notes.backlog.has_held or notes.slow_watch.has_slow_record or partition in self.catching_up
+        return notes.backlog.is_after_failure or notes.slow_watch.has_slow_record or partition in self.catching_up
 
     def was_ahead(self, partition: TopicPartition) -> bool:
         """Return whether records have waited, or commits have had a note, since this member has the partition."""
@@ -219,7 +219,7 @@ class DoneNotes:
         list is full, or if this member writes none.
         """
         notes = self._partitions.get(partition)
-        if notes is None or not notes.backlog.has_held or offset < notes.backlog.unfinished[0]:
+        if notes is None or not notes.backlog.is_after_failure or offset < notes.backlog.unfinished[0]:
             return False
         return notes.is_full or not self.is_writing(partition)
 
@@ -237,7 +237,7 @@ class DoneNotes:
         That happens if the commit's note of done records is outdated. Otherwise return None.
         """
         notes = self._partitions.get(partition)
-        if notes is None or not notes.backlog.has_held or not notes.is_outdated:
+        if notes is None or not notes.backlog.is_after_failure or not notes.is_outdated:
             return None
         backlog = notes.backlog
         waiting_offset = backlog.unfinished[0]

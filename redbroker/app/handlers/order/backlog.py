@@ -42,9 +42,10 @@ class Backlog(Progress):
         """The keys whose records are kept out of `ready`, because one of them has failed."""
         self.held_count = 0
         """The number of records in the lines of `held_keys`."""
-        self.has_held = False
-        """Whether a record was put back or a key was held, since all records were last done."""
+        self.is_after_failure = False
+        """True from the failure of a record until all records are done. Keys can be held only in that time."""
         self.has_ever_put_back = False
+        """Whether a call has ever left a record to do again."""
         self.overtaken: dict[int, Key] = {}
         """The keys of the records that are not done, although the next record of their key may be, by offset."""
         self._held_bytes = 0  # the sum of `Item.counted_bytes`
@@ -59,7 +60,10 @@ class Backlog(Progress):
     # --- the way of a record -------------------------------------------------------------------------------------
 
     def add(self, item: Item, end_offset: int) -> None:
-        """Add the next record that is read, which ends before `end_offset`: a broken batch has several offsets."""
+        """Add the next record that is read, which ends before `end_offset`: a broken batch has several offsets.
+
+        Records are sorted into a line for each key only if calls run in parallel, or since a failure.
+        """
         self.unfinished.append(item.offset)
         self.read_end = end_offset
         if self.is_parallel or self.lines or self.held_keys:
@@ -68,7 +72,10 @@ class Backlog(Progress):
             self.ready.append(item)
 
     def take(self, item: Item) -> None:
-        """Remove a record that starts: one of `ready`, or the first of a held key. Call `unlock` after its call."""
+        """Remove a record that starts: one of `ready`, or the first of a key that is held after a failure.
+
+        If another call could start a record of its key meanwhile, lock the key. Call `unlock` after the call.
+        """
         if not self.lines:  # the records are not sorted by key
             self.ready.remove(item)
             return
@@ -84,7 +91,8 @@ class Backlog(Progress):
     def take_batch(self, size: int, *, has_gaps: bool) -> list[Item]:
         """Remove and return up to `size` of the oldest ready records, which start together.
 
-        Without `has_gaps`, the batch ends before it would pass an unfinished record that is not ready.
+        Without `has_gaps`, the batch ends before it would pass an unfinished record that is not ready, so that one
+        commit can cover all of it.
         """
         if not self.lines:  # the records are not sorted by key
             batch = self.ready[:size]
@@ -112,34 +120,40 @@ class Backlog(Progress):
         self.overtaken[item.offset] = item.key
 
     def finish(self, items: Sequence[Item]) -> None:
-        """Note that these records of one call are done. They must be in the order of their offsets."""
+        """Note that these records of one call are done. They must be in the order of their offsets.
+
+        After a failure, also free their share of the memory for waiting records. That state ends when none is left.
+        """
         super().finish(items)
-        if self.overtaken:
+        if self.overtaken:  # records that were still storing their results when the next one of their key could start
             self.overtaken.pop(items[-1].offset, None)
-        if self.has_held:
+        if self.is_after_failure:
             self._held_bytes -= sum(item.counted_bytes for item in items)
-            self.has_held = bool(self.unfinished)
+            self.is_after_failure = bool(self.unfinished)
 
     # --- after a failure -----------------------------------------------------------------------------------------
 
     def put_back(self, item: Item) -> None:
-        """Return a record whose call has ended, and which is not done, to the line of its key."""
-        self.has_held = True
+        """Return a record whose call has ended, and which is not done, to its place in the queue (line) of its key."""
+        self.is_after_failure = True
         self.has_ever_put_back = True
-        if not self.lines:
+        if not self.lines:  # the records are not sorted by key yet
             self._sort_by_key()
         self._unlist_line(item.key)
         insort(self.lines.setdefault(item.key, []), item, key=by_offset)
         self._list_line(item.key)
 
     def hold(self, key: Key) -> None:
-        """Keep the records of a key out of `ready` until `let_go`, and limit their memory. The key must have a line."""
+        """Keep the records of a key that has failed from starting until `let_go`, and limit their memory.
+
+        The key must have a line: its queue of records that have not started.
+        """
         self._unlist_line(key)
         self.held_keys.add(key)
         self._list_line(key)
-        self.has_held = True
+        self.is_after_failure = True
         line = self.lines[key]
-        self.limit_memory(line[0])
+        self.limit_memory(line[0])  # the loop may end before this one, which has just failed
         for item in reversed(line):
             if item.has_waited:  # and so have the earlier ones
                 break
@@ -154,7 +168,7 @@ class Backlog(Progress):
 
     def limit_memory(self, item: Item) -> None:
         """Count the memory of a record that must wait, once. Beyond `HELD_BYTES_MAX`, drop its value instead."""
-        if item.counted_bytes > 0:
+        if item.counted_bytes > 0:  # it is counted already
             return
         if self._held_bytes < HELD_BYTES_MAX:
             item.wait_in_memory()
@@ -172,11 +186,11 @@ class Backlog(Progress):
             self._add_to_line(item)
 
     def _add_to_line(self, item: Item) -> None:
-        """Append a record to the line of its key. It is ready if nothing of that key is before it."""
+        """Append a record to the queue (line) of its key. It is ready if nothing of that key is before it."""
         key = item.key
         line = self.lines.setdefault(key, [])
         line.append(item)
-        if key in self.held_keys:
+        if key in self.held_keys:  # an earlier record of the key has failed, so this one may wait for long
             self.held_count += 1
             self.limit_memory(item)
         elif len(line) == 1 and key not in self.running_keys:
@@ -185,7 +199,8 @@ class Backlog(Progress):
     def _unlist_line(self, key: Key) -> None:
         """Take the line of a key out of `ready` or `held_count`, which are derived from the lines.
 
-        Call it before a change of that line, or of whether its key runs or is held. Call `_list_line` afterwards.
+        A line is the queue of a key's records. `ready` has its first one, unless the key runs or is held by a failure.
+        Call this before a change of the line, or of whether its key runs or is held. Call `_list_line` afterwards.
         """
         line = self.lines.get(key, ())
         if key in self.held_keys:
@@ -196,7 +211,8 @@ class Backlog(Progress):
     def _list_line(self, key: Key) -> None:
         """Add the line of a held key to `held_count`, or else its first record to `ready`, unless the key runs.
 
-        This ends a change of the line that has begun with `_unlist_line`.
+        A line is the queue of a key's records, and a key is held after a failure. This ends a change of the line that
+        has begun with `_unlist_line`.
         """
         line = self.lines.get(key, ())
         if key in self.held_keys:

@@ -202,19 +202,19 @@ class Executor:
         return [(task, [item.record for item in call.items]) for task, call in self._running.items()]
 
     def list_first_waiting(self) -> list[ConsumerRecord]:
-        """Return the first record of each key, or of each partition, that waits for its call."""
+        """Return the first record of each key, or of each partition, that waits for its call. They show the lag."""
         records = []
         for work in self._works.values():
             backlog = work.backlog
-            if backlog.lines:
+            if backlog.lines:  # a queue for each key
                 records += [line[0].record for line in backlog.lines.values()]
             elif backlog.ready:  # its records are not sorted by key
                 records.append(backlog.ready[0].record)
         return records
 
-    def get_held_backlogs(self) -> dict[TopicPartition, Backlog]:
-        """Return the backlogs of the partitions in which keys have waited."""
-        return {partition: work.backlog for partition, work in self._works.items() if work.backlog.has_held}
+    def get_backlogs_after_failure(self) -> dict[TopicPartition, Backlog]:
+        """Return the backlogs of the partitions in which a record has failed since all were last done."""
+        return {partition: work.backlog for partition, work in self._works.items() if work.backlog.is_after_failure}
 
     def find_failed_before(self, record: ConsumerRecord) -> int | None:
         """Return the offset of an earlier record of the partition that has failed and is not done, or None."""
@@ -258,7 +258,8 @@ class Executor:
     def submit(self, partition: TopicPartition, key: Key, record: ConsumerRecord, end_offset: int) -> None:
         """Queue a record that ends before `end_offset`. It starts when the earlier records of its key are done.
 
-        Raises the exception that has stopped the executor, if there is one.
+        A partition with too many unfinished records becomes full, which pauses its reading. Raises the exception that
+        has stopped the executor, if there is one.
         """
         if self.failure is not None:
             raise self.failure
@@ -268,11 +269,11 @@ class Executor:
         item = Item(record.offset, key, record, arrived_s)
         backlog.add(item, end_offset)
         ready_count = len(backlog.ready)
-        if backlog.has_held:  # keys may wait after failures, and the record may change which one is next
+        if backlog.is_after_failure:  # keys may wait after failures, and the record may change which one is next
             work.note_arrival(item)
-            self._update(work)
-        elif ready_count == self._limits.batch:  # it completes a call. With more, the end of a call starts the next
-            self._update(work)
+            self._reschedule(work)
+        elif ready_count == self._limits.batch:  # just enough for a call. With more, a call's end starts the next
+            self._reschedule(work)
         elif ready_count == 1:  # it begins a batch. Even without a wait, a timer lets the rest of this poll join it
             self._set_timer(work)
         if len(backlog.unfinished) >= self._limits.in_flight_max and partition not in self.full_partitions:
@@ -281,8 +282,8 @@ class Executor:
     def release(self) -> bool:
         """Let the next call start while the caller's task still stores its result. Return whether one did.
 
-        From now on, that task does not count for the limits. With `keeps_order`, the records of its key still wait for
-        it. Otherwise they start, too, and it must not raise `NotDone`.
+        From now on, that task does not count for the limits. With `keeps_order`, it can still fail and be repeated, so
+        the records of its key wait for it. Otherwise they start, too, and it must not raise `NotDone`.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -291,13 +292,13 @@ class Executor:
         if not self._limits.keeps_order:
             work.backlog.note_overtaken(call.items[0])
             work.end_call(call.items, call.began_s)  # but its record is done only when the task ends
-        elif work.backlog.has_held:  # keys wait after failures, so the outcome of this call decides what is next
+        elif work.backlog.is_after_failure:  # keys may wait, so the outcome of this call decides what is next
             return False
         else:
             work.free_slot_for_other_keys(call.items[0])
         self._released.add(task)
         earlier_count = len(self._running)
-        self._context.copy().run(self._update, work)  # the next call must not inherit what this one has bound
+        self._context.copy().run(self._reschedule, work)  # the next call must not inherit what this one has bound
         return len(self._running) > earlier_count
 
     def begin_again(self) -> None:
@@ -315,13 +316,13 @@ class Executor:
         self._running[task].timed_from_s = self._now_s()
 
     def limit_reading(self, partitions: Collection[TopicPartition]) -> None:
-        """Let exactly these partitions be full whatever they contain."""
+        """Pause the reading of exactly these partitions, by letting them count as full whatever they contain."""
         self._limited_partitions = self._works.keys() & partitions
         for work in self._works.values():
             self._update_full(work)
 
     def run_soon(self, partition: TopicPartition, offset: int) -> bool:
-        """End the wait of a failed record. Return False if no such record waits."""
+        """Let a failed record run again without waiting for its time. Return False if no such record waits."""
         work = self._works.get(partition)
         if work is None:
             return False
@@ -338,12 +339,13 @@ class Executor:
             work.waiting.probe(key)
             works.add(work)
         for work in works:
-            self._update(work)
+            self._reschedule(work)
 
     def wake_suspects(self, keys: list[Any]) -> None:
         """Let keys run again that have failed with an error of `outage_on`, because other calls have succeeded.
 
-        Each of `keys` is a partition and a key. `OutageWatch` passes them to its `on_due`.
+        Each of `keys` is a partition and a key. A key is cleared if an outage, which has now ended, explains its
+        failure. The others run to show whether their own record is at fault.
         """
         works = {}
         for partition, key in keys:
@@ -351,7 +353,7 @@ class Executor:
             work.waiting.wake(key, is_cleared=self._watch.is_cleared((partition, key)))
             works[partition] = work
         for work in works.values():  # not now: new tasks would inherit the context of the call that has succeeded
-            asyncio.get_running_loop().call_soon(self._update, work, context=self._context)
+            asyncio.get_running_loop().call_soon(self._reschedule, work, context=self._context)
 
     async def wait_for_failure(self) -> None:
         """Wait until a call fails, and raise its exception."""
@@ -362,7 +364,8 @@ class Executor:
     async def remove(self, partitions: Collection[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
         """Stop handling these partitions, and return the offset to commit for each.
 
-        Calls that have started may finish within `drain_s`, then they are cancelled.
+        Calls that have started may finish within `drain_s`, then they are cancelled. In that time, records before the
+        last started one still start, so that the commit can cover that one.
         """
         works = {self._works[partition] for partition in partitions if partition in self._works}
         for work in works:
@@ -395,19 +398,22 @@ class Executor:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _update(self, work: PartitionWork) -> None:
-        """Act on a change of a partition: start calls, set its timer, and note whether it is full."""
+    def _reschedule(self, work: PartitionWork) -> None:
+        """Act on a change of a partition: start calls, set its timer, and pause or resume it by how full it is."""
         if work.may_start():
-            self._scheduled[work] = None
+            self._scheduled[work] = None  # an ordered set: the partitions that wait for their turn to start a call
         self._start_calls()
-        if work.backlog.has_held or self._limits.batch > 1:  # only failed records and batches wait for a time
+        if work.backlog.is_after_failure or self._limits.batch > 1:  # only failed records and batches wait for a time
             self._set_timer(work)
             self._update_full(work)
-        elif work.partition in self.full_partitions:
+        elif work.partition in self.full_partitions:  # it may have room again. `submit` notices when it becomes full
             self._update_full(work)
 
     def _update_full(self, work: PartitionWork) -> None:
-        """Add a partition to `full_partitions` or remove it, and report a change. A removed one stays as it is."""
+        """Add a partition to `full_partitions` or remove it, and report a change, which pauses or resumes its reading.
+
+        It is full if it has enough records, or if `limit_reading` has named it. A revoked one stays as it is.
+        """
         partition = work.partition
         was_full = partition in self.full_partitions
         is_full = partition in self._limited_partitions or work.is_full(was_full=was_full)
@@ -420,13 +426,16 @@ class Executor:
         self._on_full_change(partition)
 
     def _start_calls(self) -> None:
-        """Start one call for each scheduled partition in turn, until `concurrency` run or none is scheduled."""
+        """Start one call for each scheduled partition in turn, until `concurrency` run or none is scheduled.
+
+        Released calls do not count: their handlers have returned, and they only store their results.
+        """
         while self._scheduled and self.failure is None:
             if len(self._running) - len(self._released) >= self._limits.concurrency:
                 return
             work, _ = self._scheduled.popitem(last=False)
             first = work.choose()
-            if first is None:
+            if first is None:  # nothing may start now, but the end of a batch's wait or of a backoff can change that
                 self._set_timer(work)
                 continue
             items = work.begin_call(first)
@@ -445,7 +454,11 @@ class Executor:
         await self._handle(records)
 
     def _on_task_ended(self, task: asyncio.Task[None]) -> None:
-        """Note which records of a call are done, and start more calls. An unexpected exception stops the executor."""
+        """Note which records of a call are done, and start more calls. An unexpected exception stops the executor.
+
+        `NotDone` is expected: it names the records that must run again. A released call has given its slot to the next
+        one already, when its handler returned, and has only stored its result since.
+        """
         call = self._running.pop(task)
         work = call.work
         was_released = task in self._released
@@ -463,12 +476,15 @@ class Executor:
         elif done_items := work.end_call(call.items, call.began_s, not_done=error):
             work.backlog.finish(done_items)
         earlier_count = len(self._running)
-        self._update(work)
+        self._reschedule(work)
         if self._released and not was_released and len(self._running) == earlier_count:  # no call has started
-            self._on_last_call()
+            self._on_last_call()  # released calls need not hold their results back for further ones
 
     def _set_timer(self, work: PartitionWork) -> None:
-        """Make sure that a partition is looked at again when a batch, a backoff or a round of probes is due in it."""
+        """Make sure that a partition is looked at again when something is due in it, and drop an outdated timer.
+
+        That is a batch that has waited long enough, the end of a backoff, or the next round of tries during an outage.
+        """
         work.waiting.plan_round(work.now_ms())
         due_ms = work.compute_due_ms(is_scheduled=work in self._scheduled)
         timer = self._timers.get(work)
@@ -477,21 +493,21 @@ class Executor:
         if timer is not None:
             self._timers.pop(work).task.cancel()
         if due_ms is not None and self.failure is None:
-            self._timers[work] = _Timer(due_ms, asyncio.create_task(self._update_when_due(work)))
+            self._timers[work] = _Timer(due_ms, asyncio.create_task(self._reschedule_when_due(work)))
 
-    async def _update_when_due(self, work: PartitionWork) -> None:
+    async def _reschedule_when_due(self, work: PartitionWork) -> None:
         """Sleep until the timer of a partition is due, then end the waits that are over, and start calls."""
         if work not in self._timers:  # an eager task factory runs this before the timer is stored
             await asyncio.sleep(0)
         timer = self._timers[work]
-        timer.has_started = True
+        timer.has_started = True  # for `is_idle`: a test may advance its clock only when this task sleeps
         while (left_ms := timer.due_ms - work.now_ms()) > 0:
             await self._clock.sleep(left_ms / 1000)
-        waits_for_server = bool(work.waiting.away_keys)
+        waits_for_server = bool(work.waiting.away_keys)  # they have failed because Redis or the database was away
         can_serve = waits_for_server and await self._watch.can_serve()
         del self._timers[work]
         work.waiting.advance(work.now_ms(), self._iter_accused(work.partition), can_serve=can_serve)
-        self._update(work)
+        self._reschedule(work)
 
     def _iter_accused(self, partition: TopicPartition) -> Iterator[Key]:
         """Yield the keys of a partition whose next error of `outage_on` would use an attempt, as others succeed."""

@@ -42,11 +42,11 @@ class Item:
     def wait_in_log(self) -> None:
         """Drop the value and the headers of the record while it waits. `RecordLoader` reads them again for its call.
 
-        The headers of a failed record stay, because this process may have set them.
+        The headers of a failed record stay, because this process may have set them, and then the log lacks them.
         """
         self.has_waited = True
         record = self.record
-        if isinstance(record.value, BrokenBatchError):  # it stands for records that cannot be read
+        if isinstance(record.value, BrokenBatchError):  # a stand-in for a broken batch: it cannot be read again
             return
         has_failed = any(name == HEADER_PREFIX + "group" for name, _ in record.headers)
         self.record = record._replace(value=LEFT_IN_LOG, headers=record.headers if has_failed else ())

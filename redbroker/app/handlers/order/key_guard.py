@@ -28,13 +28,16 @@ class KeyGuard:
         """The keys of each handler that has records of a retry topic. While it is empty, no other one has to wait."""
 
     async def wait_for_keys(self, records: Sequence[ConsumerRecord]) -> None:
-        """Wait until the calling task may handle these records of one partition. Call it first in that task."""
+        """Wait until the calling task may handle these records of one partition. Call it first in that task.
+
+        A retry comes from another partition than the other records of its key, and must not run together with them.
+        """
         keys = {record.key for record in records if record.key is not None}
         if not keys:
             return
-        if records[0].topic == self._topic:
+        if records[0].topic == self._topic:  # no retries, so only running retries can be in their way
             earlier_tasks = [task for task, retry_keys in self.retry_keys.items() if not keys.isdisjoint(retry_keys)]
-        else:
+        else:  # retries wait for all earlier handlers of their keys, and later ones wait for them
             own_task = asyncio.current_task()
             assert own_task is not None
             self.retry_keys[own_task] = keys

@@ -96,7 +96,7 @@ class PartitionWork:
         self._watch = watch
         self._shared_streak = shared_streak
         self._clock = clock
-        self._alone_end = alone_end
+        self._run_alone_end = alone_end
         self._find_function = find_function
         self._orders_all_keys = orders_all_keys
         self._on_wait = on_wait
@@ -118,7 +118,7 @@ class PartitionWork:
         return self._phase != "running"
 
     @property
-    def free_count(self) -> int:
+    def unheld_count(self) -> int:
         """The number of records that are not done, without those of keys that wait after a failure."""
         return len(self.backlog.unfinished) - self.backlog.held_count
 
@@ -135,17 +135,18 @@ class PartitionWork:
     def is_full(self, *, was_full: bool) -> bool:
         """Return whether the partition has enough records, so that it must not be read now.
 
-        Without batches, one that `was_full` stays so until half of them are done. That saves pauses of the consumer.
+        Records of keys that wait after a failure do not count. Without batches, one that `was_full` stays so until half
+        of them are done. That saves pauses of the consumer.
         """
         if was_full and self._limits.batch == 1:
-            has_enough = self.free_count > self._limits.in_flight_max // 2
+            has_enough = self.unheld_count > self._limits.in_flight_max // 2
         else:
-            has_enough = self.free_count >= self._limits.in_flight_max
-        return has_enough and not self.waiting.is_throttled  # if those records fail, only newer ones may succeed
+            has_enough = self.unheld_count >= self._limits.in_flight_max
+        return has_enough and not self.waiting.seeks_good_record  # if those records fail, only newer ones may succeed
 
     def may_start(self) -> bool:
         """Return False if `choose` is sure to return None: no slot is free, or no record is there. This is quicker."""
-        return self._used_slots < self._slot_count and bool(self.backlog.ready or self.backlog.has_held)
+        return self._used_slots < self._slot_count and bool(self.backlog.ready or self.backlog.is_after_failure)
 
     def choose(self) -> Item | None:
         """Return the first record of the call that may start now, or None. A batch may first wait for more records."""
@@ -156,6 +157,8 @@ class PartitionWork:
 
     def compute_due_ms(self, *, is_scheduled: bool) -> int | None:
         """Return when time alone can let another call start, on the clock of `now_ms`. None if it cannot.
+
+        That is when a failed record may run again, or when a batch has waited long enough for more records.
 
         is_scheduled  whether the partition waits for its turn to start a call. Then its next batch needs no timer
         """
@@ -179,17 +182,20 @@ class PartitionWork:
         self._watch.note_busy((self.partition, item.key))
 
     def begin_call(self, first: Item) -> list[Item]:
-        """Take a slot for the call that begins with the result of `choose`, and return its records."""
+        """Take a slot for the call that begins with the result of `choose`, and return its records.
+
+        A record that an earlier member may have died of runs alone, so that another death can be blamed on it.
+        """
         if self._batch_size == 1 or self._is_unbatched(first):
             self.backlog.take(first)
             items = [first]
         else:
             items = self.backlog.take_batch(self._batch_size, has_gaps=self._limits.batch_has_gaps)
-        if self.backlog.has_held:
+        if self.backlog.is_after_failure:
             for item in items:
                 self.waiting.note_start(item)
         self._used_slots += 1
-        self._slot_count = 1 if first.offset < self._alone_end else self._limits.parallel
+        self._slot_count = 1 if first.offset < self._run_alone_end else self._limits.parallel
         self._started_end = max(self._started_end, first.offset + 1)
         return items
 
@@ -197,12 +203,13 @@ class PartitionWork:
         """Free the slot of a call, put back its records that are `not_done`, and return the others.
 
         The caller finishes those in the backlog. `began_s` is the start of the call, on the app's monotonic clock.
+        A key is held while it waits after a failure. Of the other keys, the outage watch forgets earlier failures.
         """
         self.free_slot(items)
-        if self._batch_size < self._limits.batch:
+        if self._batch_size < self._limits.batch:  # a failure has cut it to 1
             self._batch_size = min(2 * self._batch_size, self._limits.batch)
-        if not_done is None and not (self._watch.failed_keys or self.backlog.has_held):  # nothing waits
-            if self._shared_streak.count:
+        if not_done is None and not (self._watch.failed_keys or self.backlog.is_after_failure):  # nothing waits
+            if self._shared_streak.count:  # a success ends the failures in a row of all partitions
                 self._shared_streak.end()
             return items
         earlier_wait_count = len(self.waiting.waits)
@@ -214,13 +221,13 @@ class PartitionWork:
             if item.key not in self.backlog.held_keys:
                 self._watch.forget((self.partition, item.key))
         if len(self.waiting.waits) != earlier_wait_count:
-            self._on_wait()
+            self._on_wait()  # so that operators get a new report of the waiting keys
         return done_items
 
     def free_slot(self, items: list[Item]) -> None:
         """Let further calls start, also with the key of this one, whatever has become of its records."""
         key = items[0].key
-        if key in self._storing_keys:  # its slot is free already
+        if key in self._storing_keys:  # its slot was freed when its handler returned, before it stored its result
             self._storing_keys.remove(key)
         else:
             self._used_slots -= 1
@@ -243,43 +250,54 @@ class PartitionWork:
     # --- inside --------------------------------------------------------------------------------------------------
 
     def _find_next(self) -> Item | None:
-        """Return the record that may start now if it need not wait for a fuller batch, or None."""
+        """Return the record that may start now if it need not wait for a fuller batch, or None.
+
+        A partition that is being given up drains: it starts only records before the last started one, so that its last
+        commit can cover that one.
+        """
         if self._used_slots >= self._slot_count:
             return None
         backlog = self.backlog
-        if not backlog.has_held:
+        if not backlog.is_after_failure:
             item = backlog.ready[0] if backlog.ready else None
         elif self._phase == "running":
             item = self.waiting.choose(self.now_ms())
-        else:  # nothing drains behind a failed record: the last commit notes what is done there
+        else:  # nothing drains behind a failed record: the metadata of the last commit says what is done there
             return None
-        if item is None or item.key in self._storing_keys:
+        if item is None or item.key in self._storing_keys:  # the previous record of its key still stores its result
             return None
         if self._phase != "running" and (self._phase == "stopped" or item.offset >= self._started_end):
             return None
-        if self._used_slots and item.offset < self._alone_end:  # it must run alone
+        if self._used_slots and item.offset < self._run_alone_end:  # an earlier member may have died of it
             return None
         return item
 
     def _is_unbatched(self, item: Item) -> bool:
         """Return whether a record gets a call of its own: after a member's death, out of its order, or in an outage."""
         is_in_turn = self.backlog.ready[:1] == [item]
-        return item.offset < self._alone_end or not is_in_turn or self.waiting.is_throttled
+        return item.offset < self._run_alone_end or not is_in_turn or self.waiting.seeks_good_record
 
     def _compute_batch_due_ms(self, item: Item) -> int:
-        """Return when the batch that begins with this record has waited long enough for more; 0 if it need not wait."""
+        """Return when the batch that begins with this record has waited long enough for more; 0 if it need not wait.
+
+        It need not without `batch_wait`, with enough records, if it comes again after a failure, or if it runs alone.
+        """
         was_started = item.offset < self._started_end
-        if item.arrived_s is None or self.free_count >= self._batch_size or was_started or self._is_unbatched(item):
+        if item.arrived_s is None or self.unheld_count >= self._batch_size or was_started or self._is_unbatched(item):
             return 0
         return round(item.arrived_s * 1000) + self._limits.batch_wait_ms
 
     def _update_waits(self, items: list[Item], not_done: NotDone, duration_ms: int) -> list[Item]:
-        """Put back the records of a call that are not done, let the keys of failed ones wait, and return the others."""
+        """Put back the records of a call that are not done, let the keys of failed ones wait, and return the others.
+
+        A record of a batch can be left without having failed. One that is done is at fault if it has left for a retry
+        or dead-letter topic after an error of `outage_on` that other calls did not have.
+        """
         failures = {failure.record.offset: failure for failure in not_done.failures}
         left_offsets = not_done.offsets
         done_items = [item for item in items if item.offset not in left_offsets]
         left_items = [item for item in items if item.offset in left_offsets]
-        if left_items and not self.backlog.held_keys:
+        if left_items and not self.backlog.held_keys:  # no key waits yet: decide whether keys or the partition wait
             self.waiting = self._choose_waiting(left_items[0])
         for item in left_items:
             self.backlog.put_back(item)
@@ -293,8 +311,9 @@ class PartitionWork:
         return done_items
 
     def _choose_waiting(self, first_failed: Item) -> WaitingKeys | WaitingPartition:
-        """Return what decides while records wait. `WaitingKeys` has its own rule for those without a key.
+        """Return the rule for what runs after this failure: the whole partition waits, or only the keys that fail.
 
+        `WaitingKeys` has its own rule for records without a key. The present object stays if it is of the right kind.
         A change begins with a new object, because the one that was replaced has not seen its records end.
         """
         blocks_partition = self._orders_all_keys and first_failed.record.key is not None
@@ -318,7 +337,7 @@ class PartitionWork:
             due_ms=self.now_ms() + round(failure.delay_s * 1000),
         )
         self.waiting.note_failure(item, wait, duration_ms)
-        if failure.outcome is FailureOutcome.SUSPECT:
+        if failure.outcome is FailureOutcome.SUSPECT:  # an error of `outage_on`: the server's fault, or the record's
             self._sync_with_watch(item.key)
 
     def _sync_with_watch(self, key: Key) -> None:

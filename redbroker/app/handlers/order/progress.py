@@ -63,7 +63,7 @@ class Progress:
                 del unfinished[bisect_left(unfinished, item.offset)]
         self.done_end = max(self.done_end, last_offset + 1)
         self.done_count += count
-        if items[0].offset < self._collected_end:
+        if items[0].offset < self._collected_end:  # the stored list of done records (the journal) must add these
             self.newly_done.update(item.offset for item in items if item.offset < self._collected_end)
 
     # --- for the journal, which stores only what has changed since its last entry --------------------------------

@@ -38,7 +38,10 @@ class RecordLoader:
         self._chunks: dict[TopicPartition, deque[Chunk]] = {}
 
     async def load(self, records: list[ConsumerRecord]) -> list[ConsumerRecord]:
-        """Return these records whole, without those that the log no longer has. Waits while Redis is away."""
+        """Return these records with the values that were dropped to save memory. Waits while Redis is away.
+
+        Records that the log no longer has are left out. Headers that a record has kept are newer than the stored ones.
+        """
         loaded = []
         for record in records:
             if record.value is not LEFT_IN_LOG:
@@ -68,7 +71,7 @@ class RecordLoader:
         return stored if is_same else None
 
     async def _read(self, partition: TopicPartition, offset: int) -> Chunk:
-        """Read some records from `offset` on."""
+        """Read about `CHUNK_BYTES` of records from `offset` on. The chunk covers that offset, even if it is gone."""
         consumer = Consumer(
             storage=self._connection,
             auto_offset_reset="earliest",
@@ -85,9 +88,9 @@ class RecordLoader:
             return Chunk(range(offset, end_offset), {record.offset: record for record in records})
 
     def _report_missing(self, record: ConsumerRecord) -> None:
-        """Warn of a record that is gone, unless a newer one with its key has replaced it."""
+        """Warn of a record that is gone, unless its topic is only compacted: there, a newer one has replaced it."""
         topic = self._connection.engine.topics.get(record.topic)
-        if topic is None or topic.deleting:
+        if topic is None or topic.deleting:  # its cleanup policy includes `delete`
             position = format_record_position(record.topic, record.partition, record.offset)
             self._connection._troubles.note(
                 TroubleKey(self._owner, "deleted", record.topic),

@@ -47,14 +47,14 @@ class Suspects:
 
     def add(self, key: Key) -> None:
         """Note that a key has failed, for the first time or again."""
-        if key not in self.by_first_failure:
+        if key not in self.by_first_failure:  # a new key fails, so stop preferring the records near the last success
             self._good_offset = None
         self.by_first_failure[key] = None
         self._by_last_failure[key] = None
         self._by_last_failure.move_to_end(key)
 
     def remove(self, key: Key) -> None:
-        """Note that one of the keys waits no more."""
+        """Note that one of the keys waits no more. After the last, nothing restricts the order of the other records."""
         del self.by_first_failure[key]
         del self._by_last_failure[key]
         if not self.by_first_failure:

@@ -60,8 +60,8 @@ class WaitingKeys:
         self._suspects = Suspects()  # the keys that have failed with an error of `outage_on`
 
         # The keys whose wait is over. The first two are ordered sets.
-        self._due: OrderedDict[Key, None] = OrderedDict()  # they start when ready records may start, too
-        self._probes: OrderedDict[Key, None] = OrderedDict()  # they start also while all other records must wait
+        self._due_keys: OrderedDict[Key, None] = OrderedDict()  # they start when ready records may start, too
+        self._keys_to_probe: OrderedDict[Key, None] = OrderedDict()  # they start also while all other records must wait
         self._running_probes: set[Key] = set()
         self._yields_until_ms = 0  # before this time, ready records start before the keys whose wait is over
 
@@ -78,8 +78,12 @@ class WaitingKeys:
         return bool(self._suspects.by_first_failure or self.away_keys)
 
     @property
-    def is_throttled(self) -> bool:
-        """Whether only probes start, because many records have failed in a row, or to keep the partition's order."""
+    def seeks_good_record(self) -> bool:
+        """Whether only a few records start in each round, as probes, to find one that succeeds.
+
+        That is so after many errors of `outage_on` in a row. It is also so behind a failed record without a key, once
+        the first rounds are over, in which only that record was tried.
+        """
         suspects = self._suspects
         if not suspects.by_first_failure:
             return False
@@ -99,12 +103,14 @@ class WaitingKeys:
     def choose(self, now_ms: int) -> Item | None:
         """Return the record that should start next, or None if all must wait.
 
-        Probes come first, then the keys whose wait is over, then the ready records. But ready records come before both
-        for a while after a failure, so that keys which keep failing do not take all the time.
+        Probes come first: single calls that test whether an outage goes on. Then come the keys whose wait is over, then
+        the ready records, whose keys have not failed. But ready records come before both for a while after a failure,
+        so that keys which keep failing do not take all the time. Only probes start while a server is away, in the first
+        rounds of an outage, which keep the order, and while nearly all calls fail.
         """
         is_server_away = len(self.away_keys) >= self._parallel  # each of these keys keeps the slot of its call
-        only_probes_start = is_server_away or self._suspects.ordered_rounds_left > 0 or self.is_throttled
-        due_keys = self._probes if self._probes or only_probes_start else self._due
+        only_probes_start = is_server_away or self._suspects.ordered_rounds_left > 0 or self.seeks_good_record
+        due_keys = self._keys_to_probe if self._keys_to_probe or only_probes_start else self._due_keys
         ready = self._backlog.ready
         if ready and not only_probes_start and (not due_keys or now_ms < self._yields_until_ms):
             return self._suspects.choose_ready(ready)
@@ -116,20 +122,23 @@ class WaitingKeys:
 
     def note_arrival(self, item: Item) -> None:
         """Note that a record was added to the backlog. If it would pass failed ones at once, try the oldest first."""
-        if self.is_throttled:  # it has to wait, although its key has not failed
+        if self.seeks_good_record:  # it has to wait, although its key has not failed
             self._backlog.limit_memory(item)
         elif self._failures_in_a_row and not self._suspects.ordered_rounds_left and self._backlog.ready[:1] == [item]:
             self._probe_oldest()
 
     def note_start(self, item: Item) -> None:
         """Note that the call of a record begins, so that its key is not chosen again."""
-        self._due.pop(item.key, None)
-        if item.key in self._probes:
-            del self._probes[item.key]
+        self._due_keys.pop(item.key, None)
+        if item.key in self._keys_to_probe:
+            del self._keys_to_probe[item.key]
             self._running_probes.add(item.key)
 
     def note_done(self, item: Item, *, is_at_fault: bool) -> None:
         """Note that a record has succeeded, or has left for a retry or dead-letter topic. Its key waits no more.
+
+        After failures in a row, the first record that is done in a round lets the oldest failed key try again at once.
+        Suspects are the keys that wait after an error of `outage_on`.
 
         is_at_fault  whether it has left after an error of `outage_on` that other calls did not have
         """
@@ -137,12 +146,12 @@ class WaitingKeys:
         if self._suspects.by_first_failure:
             self._update_suspects_after_done(item, is_at_fault=is_at_fault)
         self._stop_waiting(key)
-        if self.waits.pop(key, None) is not None:
+        if self.waits.pop(key, None) is not None:  # this record had failed before
             self._rounds.reset_delay()
-            self._expects_short_outage = not is_at_fault
+            self._expects_short_outage = not is_at_fault  # if so, the next failure keeps the order for some rounds
         if is_at_fault and key in self._backlog.lines:  # its next record may fail, too, so it shares the time of those
             self._backlog.hold(key)
-            self._due[key] = None
+            self._due_keys[key] = None
         else:
             self._backlog.let_go(key)
         if self._failures_in_a_row and not self._has_probed_after_success:  # the outage may just have ended
@@ -157,13 +166,13 @@ class WaitingKeys:
         """Let the key of a failed record wait. The record is back in the backlog, and its call took `duration_ms`."""
         key = item.key
         self.waits[key] = wait
-        if wait.outcome is FailureOutcome.SUSPECT:
+        if wait.outcome is FailureOutcome.SUSPECT:  # an error of `outage_on`: it waits until other calls show more
             self._decide_whether_others_pass(item, duration_ms)
             self._add_suspect(key, wait)
-        elif wait.outcome is FailureOutcome.AWAY:
+        elif wait.outcome is FailureOutcome.AWAY:  # it waits until Redis or the database answers
             self._stop_waiting(key)
             self.away_keys.add(key)
-        else:
+        else:  # it has used an attempt, and waits for its backoff. That is no outage, so the failures in a row end
             self._stop_waiting(key)
             heapq.heappush(self._backoffs, Backoff(wait.due_ms, item.offset, key))
             self._failures_in_a_row = 0
@@ -181,7 +190,8 @@ class WaitingKeys:
     def wake(self, key: Key, *, is_cleared: bool) -> None:
         """Let a key run again that has failed with an error of `outage_on`, unless it runs already.
 
-        is_cleared  whether an outage has explained its failure. Then its records are ready again, in their order
+        is_cleared  whether an outage has explained its failure. Then its records are ready again, in their order.
+                    Otherwise only its failed record is due, and the later ones stay held behind that
         """
         if key not in self._suspects.by_first_failure or key in self._backlog.running_keys:
             return
@@ -192,23 +202,26 @@ class WaitingKeys:
             self._cancel_probes_of_ready_records()
             self._failures_in_a_row = 0
         else:
-            self._due[key] = None
+            self._due_keys[key] = None
 
     def probe(self, key: Key) -> None:
         """Let the first record of a key run soon, whatever it waits for, unless it runs already."""
         if key in self._backlog.lines and key not in self._backlog.running_keys:
-            self._probes[key] = None
+            self._keys_to_probe[key] = None
 
     def plan_round(self, now_ms: int) -> None:
-        """During an outage, set the time of the next round of probes, once those of the last one have ended."""
+        """During an outage, set the time of the next round of test calls (probes), once the last round's have ended."""
         is_planned = self._rounds.due_ms is not None
         if is_planned and not self.has_outage:
             self._rounds.cancel()
-        elif not is_planned and self.has_outage and not (self._probes or self._running_probes):
+        elif not is_planned and self.has_outage and not (self._keys_to_probe or self._running_probes):
             self._rounds.plan(now_ms)
 
     def advance(self, now_ms: int, accused_keys: Iterable[Key], *, can_serve: bool) -> None:
-        """End the backoffs that are due, and begin the round of probes if it is.
+        """End the backoffs that are due, and begin the next round of tries during an outage if it is.
+
+        While `away_keys` wait for Redis or the database, a round only lets those run again, if that has answered.
+        Otherwise it chooses test calls (probes) for the suspects: the keys that have had an error of `outage_on`.
 
         accused_keys  those whose next failure would use an attempt. Each round tries them
         can_serve     whether the server for which `away_keys` wait has answered
@@ -226,26 +239,28 @@ class WaitingKeys:
     # --- inside --------------------------------------------------------------------------------------------------
 
     def _end_backoffs(self, now_ms: int) -> None:
-        """Let the keys run again whose backoff is over. Skip those that a probe has let run earlier."""
+        """Let the keys run again whose backoff is over. Skip those that were tried ahead of their time."""
         while self._backoffs and self._backoffs[0].due_ms <= now_ms:
             backoff = heapq.heappop(self._backoffs)
             wait = self.waits.get(backoff.key)
             is_current = wait is not None and (wait.due_ms, wait.offset) == (backoff.due_ms, backoff.offset)
             if is_current and backoff.key not in self._backlog.running_keys:
-                self._due[backoff.key] = None
+                self._due_keys[backoff.key] = None
 
     def _stop_waiting(self, key: Key) -> None:
         """Forget what a key has waited for, and that it was to run again. It stays held, and keeps its `Wait`."""
         self.away_keys.discard(key)
-        self._due.pop(key, None)
-        self._probes.pop(key, None)
+        self._due_keys.pop(key, None)
+        self._keys_to_probe.pop(key, None)
         if key in self._suspects.by_first_failure:
             self._suspects.remove(key)
 
     def _decide_whether_others_pass(self, item: Item, duration_ms: int) -> None:
         """Decide whether other records may pass one that has failed with an error of `outage_on`, after `duration_ms`.
 
-        A partition that was in order so far stays so for some rounds. It stays so longer if the record has no key.
+        A partition that was in order so far stays so for some rounds of tries, because most outages are short, unless
+        the last record that has waited was itself at fault. Each failed try (probe) uses up one of these rounds. If the
+        record has no key, the partition also stays in order until some record is done.
         """
         suspects = self._suspects
         was_in_order = not (self._backlog.held_keys or self._backlog.is_parallel)
@@ -261,7 +276,11 @@ class WaitingKeys:
             suspects.skip_ordered_rounds()
 
     def _add_suspect(self, key: Key, wait: Wait) -> None:
-        """Let a key wait after an error of `outage_on`. Unless it was a probe, count one more failure in a row."""
+        """Let a key wait after an error of `outage_on`, and count one more failure in a row.
+
+        The streak counts these for all partitions, and a new key begins one if none is going on. A probe does not
+        count: it is a test call during an outage, which is expected to fail.
+        """
         if key not in self._suspects.by_first_failure and not self._shared_streak.count:
             self._shared_streak.begin(wait.since_ms)
         if key not in self._running_probes:
@@ -271,10 +290,10 @@ class WaitingKeys:
         self._suspects.add(key)
 
     def _update_suspects_after_done(self, item: Item, *, is_at_fault: bool) -> None:
-        """Act on a record that is done while keys wait after errors of `outage_on`.
+        """Act on a record that is done while keys (the suspects) wait after errors of `outage_on`.
 
-        If it was tried out of its order, go on from there. If it is one of these keys, their outage has ended, unless
-        it `is_at_fault`.
+        If it had not failed, and was tried out of its order as a probe, go on from there. If it is one of these keys,
+        their outage has ended, unless it `is_at_fault`. They then run in their order, which parallel calls do not have.
         """
         key = item.key
         if key in self._running_probes and key not in self._backlog.held_keys:
@@ -301,7 +320,12 @@ class WaitingKeys:
         self._cancel_probes_of_ready_records()
 
     def _choose_probes(self, accused_keys: Iterable[Key]) -> None:
-        """Choose the records that a new round tries: the oldest failed one, some others, and `accused_keys`."""
+        """Choose the test calls (probes) of a new round in an outage: the oldest failed record, and some others.
+
+        If the outage began with a record without a key, the partition keeps its order as far as it can: only records of
+        the same function pass, after the first rounds, and while no call runs. `accused_keys` run, too: their next
+        failure uses an attempt.
+        """
         self._has_probed_after_success = False
         oldest_key = self._suspects.oldest
         self.probe(oldest_key)
@@ -327,26 +351,33 @@ class WaitingKeys:
             self.probe(self._suspects.least_recently_tried if item is None else item.key)
 
     def _probe_others(self) -> None:
-        """Try the failed key whose last call is longest ago. If only probes start, also try some ready records."""
+        """Try the failed key whose last call is longest ago, to see whether an outage goes on.
+
+        If so many calls have failed that all records wait, also try the oldest, the newest and some others of those
+        that have not failed.
+        """
         self.probe(self._suspects.least_recently_tried)
         if not self._shared_streak.count:  # calls succeed, so the newest failed key may only have met a short outage
             self.probe(self._suspects.newest)
         ready = self._backlog.ready
-        if self.is_throttled and ready:
+        if self.seeks_good_record and ready:
             self.probe(ready[0].key)
             self.probe(ready[-1].key)
             for _ in range(SAMPLES_PER_ROUND):
                 self.probe(ready[self._sampler.draw_index(len(ready))].key)
 
     def _probe_oldest(self) -> None:
-        """Try the oldest failed key first, so that the partition stays in order if the outage has just ended."""
+        """Try the oldest failed key first, so that the partition stays in order if the outage has just ended.
+
+        Parallel calls have no such order, and the try is useless while Redis or the database is known to be away.
+        """
         if self._suspects.by_first_failure and not (self._backlog.is_parallel or self.away_keys):
             key = self._suspects.oldest
             self.probe(key)
-            if isinstance(key, int):  # a record without a key has only the order of its partition, so it does not yield
-                self._yields_until_ms = 0
+            if isinstance(key, int):  # an offset stands in for a missing key, so only the partition's order protects it
+                self._yields_until_ms = 0  # ready records do not go first
 
     def _cancel_probes_of_ready_records(self) -> None:
         """Start no record out of its order, now that calls succeed. The probes of failed keys stay."""
-        for key in set(self._probes) - self._backlog.held_keys:
-            del self._probes[key]
+        for key in set(self._keys_to_probe) - self._backlog.held_keys:
+            del self._keys_to_probe[key]

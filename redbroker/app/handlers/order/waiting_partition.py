@@ -49,7 +49,11 @@ class Trials:
             self.next = None
 
     def choose_next(self) -> None:
-        """Set `next`, if trials may run: to a record that was never tried, or else to the one tried longest ago."""
+        """Set `next`, if trials may run: to a record that was never tried, or else to the one tried longest ago.
+
+        A trial is a later record that passes a failed one, to show whether their function works. Undecided ones were
+        put off, or failed while none succeeded. Those that failed alone, after a success, are probably at fault.
+        """
         if not self._are_allowed or self.next is not None:
             return
         if self.has_success and self._undecided:  # these may only have met an outage that has ended
@@ -62,8 +66,11 @@ class Trials:
             self.next = self._failed_alone.popleft()
 
     def note_arrival(self, item: Item) -> None:
-        """If the search has reached the end of the backlog, continue it with a new record."""
-        if not self.has_searched_all:
+        """Check whether a new record can be a trial: one of the failed record's function, which may pass it as a test.
+
+        If so, the search for trials continues, and finds it.
+        """
+        if not self.has_searched_all:  # the search will come to it anyway
             return
         is_ready = self._backlog.ready[-1:] == [item]
         if is_ready and self._find_function(item.record) == self._function:
@@ -89,7 +96,10 @@ class Trials:
         self._are_allowed = False
 
     def _search_untried(self) -> Item | None:
-        """Continue the search for a ready record of the function, by up to `SEARCHED_MAX` records. Return the find."""
+        """Return the next ready record of the failed record's function that was never tried, or None.
+
+        It continues where the last search has ended, for up to `SEARCHED_MAX` records, because it must decode each.
+        """
         ready = self._backlog.ready
         start = bisect_left(ready, self._searched_end, key=by_offset)
         for item in ready[start : start + SEARCHED_MAX]:
@@ -150,8 +160,8 @@ class WaitingPartition:
         return self._blocker is not None
 
     @property
-    def is_throttled(self) -> bool:
-        """Whether the partition must be read further, because only a newer record can be a trial."""
+    def seeks_good_record(self) -> bool:
+        """Whether the partition must be read further, because only a newer record can show that calls succeed."""
         return self._blocker is not None and self._blocker.trials.has_searched_all
 
     @property
@@ -186,6 +196,9 @@ class WaitingPartition:
     def note_done(self, item: Item, *, is_at_fault: bool) -> None:
         """Note that a record has succeeded, or has left for a retry or dead-letter topic.
 
+        If it is the blocker, the failed record that holds up the partition, the partition goes on. Any other is a
+        trial, which has passed the blocker as a test. The first success of those in a round runs the blocker again.
+
         is_at_fault  whether it has left after an error of `outage_on` that other calls did not have
         """
         if is_at_fault and item.key in self._backlog.lines:
@@ -203,7 +216,10 @@ class WaitingPartition:
             blocker.set_due(is_due=True)
 
     def note_failure(self, item: Item, wait: Wait, duration_ms: int) -> None:
-        """Let the partition wait for a failed record, which is back in the backlog. A failed trial just waits again."""
+        """Let the partition wait for a failed record, which is back in the backlog, as its blocker.
+
+        If it has a blocker already, another record is a trial, which has passed that as a test. It just waits again.
+        """
         if self._blocker is None:
             self._blocker = Blocker(item, Trials(item, self._backlog, self._find_function))
             self._rounds.reset_delay()
@@ -225,7 +241,8 @@ class WaitingPartition:
     def wake(self, key: Key, *, is_cleared: bool) -> None:
         """Run the failed record again if it has this key.
 
-        is_cleared  whether an outage has explained its failure. If not, the trials have shown enough for this round
+        is_cleared  whether an outage has explained its failure. If not, no more later records pass it as trials in this
+                    round, because they have shown enough
         """
         blocker = self._blocker
         if blocker is None or key != blocker.item.key:
@@ -246,9 +263,12 @@ class WaitingPartition:
             self._rounds.plan(now_ms)
 
     def advance(self, now_ms: int, accused_keys: Iterable[Key], *, can_serve: bool) -> None:
-        """Begin the round of probes if it is due: run the failed record again, and in later rounds also trials.
+        """Begin the next round of tries during an outage, if it is due: run the failed record (the blocker) again.
 
-        can_serve  whether the server for which `away_keys` wait has answered
+        After `ROUNDS_IN_ORDER` rounds, later records of its function may also pass it, as trials of that function.
+
+        accused_keys  unused: `WaitingKeys.advance` needs them
+        can_serve     whether Redis or the database answers again. With `away_keys`, the record waits for that
         """
         blocker = self._blocker
         if blocker is None or not self._rounds.is_due(now_ms):

@@ -313,7 +313,7 @@ async def test_a_backoff_may_begin_before_its_task_is_returned() -> None:
     early_starts = []
 
     def start_backoffs_eagerly(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        if getattr(coroutine, "__name__", "") == "_update_when_due":
+        if getattr(coroutine, "__name__", "") == "_reschedule_when_due":
             early_starts.append(coroutine)
             options["eager_start"] = True
         return asyncio.Task(coroutine, loop=loop, **options)
