@@ -57,7 +57,9 @@ def encode_json(schema: WriterSchema, json: bytes, message_path: bytes) -> bytes
 
 
 def _encode_avro(root: Type, value: Any) -> bytes:
-    prepared = PreparerBuilder().build(root)(_restore_avro(root, value, label="it"))
+    with explain_missing_extra():  # logical types need fastavro
+        prepare = PreparerBuilder().build(root)
+    prepared = prepare(_restore_avro(root, value, label="it"))
     if _is_raw_bytes(root):
         return bytes(prepared)
     with explain_missing_extra():
