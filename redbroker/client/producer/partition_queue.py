@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SEND_FAILED = "An attempt to send %d records to %s:%d has failed. They may be missing unless they are sent again: %s"
+SEND_FAILED = "An attempt to send %d records to %s has failed. They may be missing unless they are sent again: %s"
 LISTED_S = 240.0
 """A failed send stays on the list of problems only so long, because its caller may have sent it again."""
 NO_PRODUCER = -1
@@ -150,6 +150,30 @@ class ProducerState:
 
     def note_failed_record(self, error: KafkaError) -> None:
         """Do nothing. It is called when a record has failed for good, so that a transaction can fail with it."""
+
+    def report_missing(
+        self, topic: str, partition: int | None, error: KafkaError, *, missing_count: int, unwatched_count: int
+    ) -> None:
+        """Log failed records. If no caller waits for some of them, also put them on the list of problems.
+
+        `missing_count` leaves out the records that are sent again anyway, as from an outbox.
+        """
+        target = topic if partition is None else f"{topic}:{partition}"
+        line = Line(log, logging.ERROR, SEND_FAILED, missing_count, target, error, exc_info=error)
+        if not unwatched_count:
+            line.write()
+            return
+        self.dropped[topic] += min(unwatched_count, missing_count)
+        self.troubles.note(
+            TroubleKey(Owner(topic=topic), "failed sends"),
+            "skipped",
+            line,
+            reason=f"records for {topic} were not stored: {error}",
+            remedy="Remove that cause. Send them again, unless the program does that after such an error.",
+            count=self.dropped[topic],
+            remind_s=0,
+            ends_in_s=LISTED_S,
+        )
 
     @contextlib.contextmanager
     def flushing(self) -> Iterator[None]:
@@ -705,31 +729,11 @@ class PartitionQueue:
         self._count_failed(batch)
         missing_count = len(batch) - batch.count_by_headers(self._state.is_sent_again)
         if missing_count:
-            self._report_missing(batch, missing_count, error)
+            unwatched_count = len(batch) - sum(map(batch.result.is_watched, range(len(batch))))
+            self._state.report_missing(
+                self.topic.name, self.partition, error, missing_count=missing_count, unwatched_count=unwatched_count
+            )
         self._drop(batch, error)
-
-    def _report_missing(self, batch: Batch, missing_count: int, error: KafkaError) -> None:
-        """Log a failed batch. `missing_count` leaves out the records that are sent again anyway, as from an outbox.
-
-        Records for which no caller waits would fail unnoticed, so they also go on the service's list of problems.
-        """
-        topic = self.topic.name
-        line = Line(log, logging.ERROR, SEND_FAILED, missing_count, topic, self.partition, error, exc_info=error)
-        unwatched_count = len(batch) - sum(map(batch.result.is_watched, range(len(batch))))
-        if not unwatched_count:
-            line.write()
-            return
-        self._state.dropped[topic] += min(unwatched_count, missing_count)
-        self._state.troubles.note(
-            TroubleKey(Owner(topic=topic), "failed sends"),
-            "skipped",
-            line,
-            reason=f"records for {topic} were not stored: {error}",
-            remedy="Remove that cause. Send them again, unless the program does that after such an error.",
-            count=self._state.dropped[topic],
-            remind_s=0,
-            ends_in_s=LISTED_S,
-        )
 
     def _count_failed(self, batch: Batch) -> None:
         self._state.failed[self.topic.name] += len(batch)

@@ -198,7 +198,7 @@ class KnownTopics:
                     pending.start,
                 )
             except Exception as error:  # fail only this record, and continue with the others
-                self._fail(pending, _to_kafka_error(error, "partitioner"))
+                self._fail(name, [pending], _to_kafka_error(error, "partitioner"))
             else:
                 pending.result.follow(result, index)  # the caller's `Delivery` will copy the outcome from this batch
 
@@ -259,18 +259,27 @@ class KnownTopics:
             self._fail_pending(name, error)
 
     def _fail_pending(self, name: str, error: KafkaError) -> None:
-        for pending in self._pending.pop(name):
-            self._fail(pending, error)
+        self._fail(name, self._pending.pop(name), error)
 
-    def _fail(self, pending: PendingRecord, error: KafkaError) -> None:
-        """Fail the delivery of a record that is in no batch yet, and release its buffer space."""
-        record, nbytes, result, _ = pending
-        if is_timestamp(record.timestamp_ms):
-            result.set_timestamp(0, record.timestamp_ms)
+    def _fail(self, name: str, records: list[PendingRecord], error: KafkaError) -> None:
+        """Fail the deliveries of records that are in no batch yet, and release their buffer space."""
         self._state.note_failed_record(error)
-        columns = ((record.value,), (record.key,), {0: tuple(record.headers)})  # of a batch with only this record
-        result.fail(error, columns)
-        self._state.pool.release(nbytes)
+        if not self._state.transactional:  # there, the commit raises the error
+            self._report_failed(name, records, error)
+        for record, nbytes, result, _ in records:
+            if is_timestamp(record.timestamp_ms):
+                result.set_timestamp(0, record.timestamp_ms)
+            columns = ((record.value,), (record.key,), {0: tuple(record.headers)})  # of a batch with only this record
+            result.fail(error, columns)
+            self._state.pool.release(nbytes)
+
+    def _report_failed(self, name: str, records: list[PendingRecord], error: KafkaError) -> None:
+        """Count failed records, and log those for which no caller waits: nobody else would learn of their loss."""
+        self._state.failed[name] += len(records)
+        unwatched = [pending.record for pending in records if not pending.result.is_watched(0)]
+        lost_count = sum(not self._state.is_sent_again(tuple(record.headers)) for record in unwatched)
+        if lost_count:
+            self._state.report_missing(name, None, error, missing_count=lost_count, unwatched_count=lost_count)
 
 
 def _to_kafka_error(error: Exception, step: str) -> KafkaError:

@@ -124,6 +124,22 @@ async def test_an_invalid_record_is_rejected_and_the_error_carries_it(valkey: Se
             await producer.send(b"topic", b"")  # type: ignore[arg-type]
 
 
+async def test_a_failed_look_up_is_logged_unless_the_caller_waits(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Producer(valkey.unix_url, auto_create_topics=False) as producer:
+        with pytest.raises(DeliveryError):
+            await producer.send("missing", b"watched")
+        assert not caplog.records
+
+        producer.send_nowait("missing", b"a")
+        producer.send_nowait("missing", b"b")
+        await producer.flush()
+        [message] = caplog.messages
+        assert message.startswith("An attempt to send 2 records to missing has failed")
+        assert producer.counts() == ({}, {"missing": 3})
+
+
 async def test_a_missing_topic_is_created_only_if_that_is_allowed(valkey: Server) -> None:
     async with Producer(valkey.unix_url, auto_create_topics=False) as producer:
         futures = [producer.send_nowait("t", b"v"), producer.send_nowait("t", b"w")]
