@@ -190,7 +190,7 @@ async def respond(
         connection=connection or ConnectionState(),
         login=login,
     )
-    ctx.fetch_context = request.fetch_context
+    ctx.fetch_context = request.fetch_context  # set if the fast path has already advanced the fetch session
     is_super_user = session.user_or_machine in broker.settings.super_users
     # The engine reads this to count the topics, groups and the like that each user creates.
     CREATOR.set((session.user_or_machine, is_super_user))
@@ -272,7 +272,7 @@ def encode_response(request: Request, response: Any) -> list[Any] | None:
     """
     if response is None:
         return None
-    if request.is_bare_token:
+    if request.is_bare_token:  # an old form of SASL, without a Kafka header: it cannot carry an error
         return None if response.error_code else [SIZE.pack(len(response.auth_bytes)) + response.auth_bytes]
     segments: list[Any] = [b""]  # a placeholder for the header, which needs the size of the body
     if type(response) is bytes:

@@ -129,7 +129,7 @@ async def api_versions(request: Any, ctx: RequestContext) -> bytes:
     check_destination(request.cluster_id, request.node_id, ctx)
     levels = ctx.engine.workers.levels()
     is_own_client = request.client_software_name == OWN_SOFTWARE
-    ctx.connection.is_sdk = is_own_client
+    ctx.connection.is_sdk = is_own_client  # the SDK itself reports its traffic, and commits where it begins
     apis = list_all_apis(ctx.broker.extensions.apis) if is_own_client else KAFKA_APIS
     return encode_response(ctx.version, levels, apis)
 

@@ -41,7 +41,11 @@ API = api(
 
 @API
 async def change_done_journal(request: Any, ctx: RequestContext) -> Any:
-    """Append to a journal, or delete it. The entry is not checked here: readers ignore a malformed one."""
+    """Append to a journal of the records that a group has done beyond its commit. Without an entry, delete it.
+
+    `is_stored` is false if the entry cannot follow the stored ones. Its content is not checked here: readers ignore a
+    malformed one.
+    """
     ctx.require(Permission.READ_TOPIC, request.topic)
     partition = TopicPartition(request.topic, request.partition)
     journals = ctx.engine.done_journals

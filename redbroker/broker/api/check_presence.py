@@ -49,7 +49,13 @@ API = api(
 
 @API
 async def check_presence(request: Any, ctx: RequestContext) -> Any:
-    """Remove the members that are gone, note that the sender is present, and return which members are absent."""
+    """Store that an SDK member is present through this connection, and return which others of its group are absent.
+
+    A member is absent once its client has closed its connection. So the others notice a crash before a timeout.
+    `suspect_ids` were absent at the last check. `gone_ids` have stayed absent, so their sessions and locks expire,
+    unless the `era` has changed: a living member has lost its connection, as they may have. With `leaves`, the sender
+    ends in order, and is neither present nor absent.
+    """
     check_ids(request)
     presence = ctx.engine.presence
     if ctx.connection.present_members is None:
@@ -60,7 +66,7 @@ async def check_presence(request: Any, ctx: RequestContext) -> Any:
         return API.Response(absent_ids=[])
     if request.gone_ids:
         await presence.remove_gone(request.group_id, request.era, request.gone_ids)
-    if ctx.connection.is_lost:  # a check would undo that its members are absent
+    if ctx.connection.is_lost:  # closed meanwhile: a check would make the sender present again
         return API.Response(absent_ids=[])
     sighting = await members.check(request.group_id, request.member_id, request.suspect_ids)
     return API.Response(**sighting._asdict())

@@ -41,7 +41,12 @@ API = api(
 
 @API
 async def continue_group(request: Any, ctx: RequestContext) -> Any:
-    """Take over the offsets of the former name, and reserve it. Raises NON_EMPTY_GROUP while it reads the topic."""
+    """Let a renamed group take over the offsets of its former name in one topic, and reserve that name.
+
+    The reservation is a placeholder member in the former group, whose epoch is returned. `release` removes it. Once the
+    rename is stored, the client no longer needs a permission on the former group, but without one nothing is reserved.
+    Raises NON_EMPTY_GROUP while the former group still reads the topic.
+    """
     ctx.require(Permission.READ_TOPIC, request.topic)
     if request.group_id == request.former_group_id or len(request.process_id) > NAME_CHARACTERS_MAX:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The two names are the same, or the process id is too long.")

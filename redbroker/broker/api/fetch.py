@@ -192,7 +192,7 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
     has_urgent_result = bool(early_codes - STILL_WAITING_ERRORS)
     skip_wait = has_urgent_result or not session.partitions
     reads = [read for _, _, read in readings]
-    if ctx.connection.watched_ends:
+    if ctx.connection.watched_ends:  # the client has asked for an end: this read shows whether it begins there
         from redbroker.broker.requests.first_positions import note_reads  # the SDK loads this module, too
 
         note_reads(ctx, reads)

@@ -157,7 +157,7 @@ async def load_group_offsets(group: Any, ctx: RequestContext, *, stable: bool) -
     committed = await fetch_offsets(partitions)
     from redbroker.broker.requests.first_positions import note_commits  # the SDK loads this module, too
 
-    note_commits(ctx, group.group_id, committed)
+    note_commits(ctx, group.group_id, committed)  # in the background: shows later where a new consumer has begun
     return [
         TopicResult(topic.name, topic.topic_id, build_partition_results(name, topic.partition_indexes, committed))
         for name, topic in zip(names, group.topics, strict=True)

@@ -227,7 +227,7 @@ async def find_all_topics(request: Any, ctx: RequestContext, *, by_id: bool) -> 
 def write_outcomes(
     appends: list[Append], outcomes: list[Appended | KafkaError], results: list[Any], now_ms: int, ctx: RequestContext
 ) -> int:
-    """Write the offsets or the error of each append into its result, and count new batches for metrics and the map.
+    """Write the offsets or the error of each append into its result. Count it for metrics and the map of services.
 
     Return the first error code, or 0 if all appends have succeeded.
     """

@@ -130,13 +130,13 @@ async def store_events(
     transaction: tuple[str, ProducerEpoch] | None,
     ctx: RequestContext,
 ) -> None:
-    """Store all events of one partition, and count them. If one is invalid, store none, and raise KafkaError."""
+    """Store and count the delayed events of one partition. If one is invalid, store none, and raise KafkaError."""
     topic = check_partition(topic_or_code, partition_data.index)
     if not isinstance(topic, Topic):
         raise KafkaError(topic)
     if request.acks not in ACKS:
         raise KafkaError(ErrorCode.INVALID_REQUIRED_ACKS, f"acks must be 1 or -1, not {request.acks}.")
-    check_call(partition_data)
+    check_sender_and_sizes(partition_data)
     now_ms = int(time() * 1000)
     if topic.codec or any(event.batch_bytes >= SMALL_BYTES for event in partition_data.events):  # they are compressed
         loop = asyncio.get_running_loop()
@@ -157,8 +157,11 @@ async def store_events(
     ctx.throttle_ms = max(ctx.throttle_ms, ctx.engine.log.get_throttle_ms(topic, partition_data.index))
 
 
-def check_call(partition_data: Any) -> None:
-    """Raise KafkaError if the sender, the number or the sizes of one partition's events are wrong."""
+def check_sender_and_sizes(partition_data: Any) -> None:
+    """Raise KafkaError if the sender, the number or the sizes of one partition's events are wrong.
+
+    `sender` is a random id, and `number` rises with each of its calls, so that a repeated call stores nothing twice.
+    """
     if partition_data.sender < 0 or not 0 < partition_data.number <= NUMBER_MAX:
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"sender must not be negative, and number is 1 to {NUMBER_MAX}.")
     sizes = [event.batch_bytes for event in partition_data.events]

@@ -123,7 +123,11 @@ def build_older_worker_error() -> KafkaError:
 
 
 def require_named_permission(request: Any, ctx: RequestContext) -> None:
-    """Raise KafkaError unless the client has the option `permission` on `name`, or else the option `or_on_cluster`."""
+    """Answer a client's question whether it has a permission: return if it has, and otherwise raise KafkaError.
+
+    The option `permission` names what it needs on `request.name`. The option `or_on_cluster` may name a permission on
+    the cluster that is enough, too. A `permission` that this worker does not know comes from a newer client.
+    """
     options = {option.name: option.value for option in request.options}
     permission = Permission.__members__.get(options.get("permission", ""))
     if permission is None:

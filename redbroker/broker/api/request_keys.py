@@ -37,7 +37,10 @@ API = api(
 
 @API
 async def request_keys(request: Any, ctx: RequestContext) -> Any:
-    """Store the request for the members. They act only in the topics that it names."""
+    """Store an operator's request that members give up the records that wait after a failure, or try them now.
+
+    The members read it later, and act only in the topics that it names. So the client must be allowed to read those.
+    """
     for topic in request.topics:
         ctx.require(Permission.READ_TOPIC, topic)
     key_request = KeyRequest(

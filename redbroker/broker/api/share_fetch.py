@@ -138,7 +138,7 @@ async def share_fetch(request: Any, ctx: RequestContext) -> Any:
     if only_renews and (request.max_wait_ms or request.min_bytes or request.max_bytes or request.max_records):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "With is_renew_ack, all limits must be 0.")
     session = await open_session(request, ctx)
-    session.may_write = partial(ctx.allows, Permission.WRITE_TOPIC)
+    session.may_write = partial(ctx.allows, Permission.WRITE_TOPIC)  # asked before a copy to a dead-letter topic
     acknowledge_errors = await apply_acknowledgements(request, session, ctx, allows_renew=only_renews)
     outcomes: Outcomes = {}
     if request.share_session_epoch == END_EPOCH:
@@ -166,7 +166,7 @@ async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
         try:
             session = sessions.begin(request.group_id, request.member_id, ctx.connection)
         except KafkaError:
-            await delay_error(request, ctx)
+            await delay_error(request, ctx)  # so that the client does not repeat the request at once
             raise
     else:
         session = sessions.advance(request.group_id, request.member_id, request.share_session_epoch)
@@ -268,7 +268,7 @@ async def acquire_once(
         list(readable.values()),
         max_records=request.max_records,
         max_bytes=max_bytes,
-        whole=request.share_acquire_mode != RECORD_LIMIT,
+        whole=request.share_acquire_mode != RECORD_LIMIT,  # whole batches, even beyond `max_records`
     )
     empty_delivery = Delivery()
     outcomes = {

@@ -40,7 +40,11 @@ TOPIC_CHARACTERS_MAX = 249
 
 @API
 async def store_declarations(request: Any, ctx: RequestContext) -> Any:
-    """Store the permitted part of a manifest, with its shapes."""
+    """Store which types an app sends and reads (its manifest) and their structures (shapes), for `redbroker check`.
+
+    Topics and groups that the client may not use in this way are left out. The response names the shapes that this user
+    has not stored yet.
+    """
     if not (ctx.allows_any(Permission.WRITE_TOPIC) or ctx.allows_any(Permission.READ_TOPIC)):
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
     has_few_topics = len(request.sent_topics) <= declarations.SENT_TOPICS_MAX

@@ -36,7 +36,11 @@ ID_CHARACTERS_MAX = 64
 
 @API
 async def store_service_report(request: Any, ctx: RequestContext) -> Any:
-    """Store the permitted part of a report."""
+    """Store what a process of the SDK writes and reads, and what fails in it, for the map of services.
+
+    All that names a topic or group which the client may not use in this way is left out. A flow is a topic that the
+    process writes, or with a group, one that it reads.
+    """
     if not (ctx.allows_any(Permission.WRITE_TOPIC) or ctx.allows_any(Permission.READ_TOPIC)):
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
     is_small = len(request.report_id) <= ID_CHARACTERS_MAX and len(request.text) <= REPORT_BYTES_MAX

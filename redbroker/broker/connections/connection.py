@@ -254,6 +254,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         request. Processing the others would only cost time.
         """
         self._forget(self)
+        # If the client itself has disconnected, other members may soon take over the work of its SDK members.
         self._state.note_lost(by_client=not self.closing and not self._broker.leaving)
         self._budget.set_unread_bytes(self, nbytes=0, now_s=self._loop.time())
         self.closing = True
@@ -425,7 +426,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._unstarted_slots.popleft()
             request = slot.request
             assert request is not None
-            following = None
+            following = None  # a Fetch request that waits for records on the fast path
+            # After a client has asked for the end of a partition, the normal handler must see from where it reads.
             may_follow = request.api is FETCH and not slot.is_abandoned and not self._state.watched_ends
             if may_follow and (self.login is None or self.login.is_valid):
                 following = try_follow(self._broker, request, self.session)
@@ -508,7 +510,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         """
         slot.has_begun = True
         try:
-            if slot.is_abandoned:
+            if slot.is_abandoned:  # the connection ends, and this request might wait for an event
                 return
             if self.login is not None:
                 self.login.check_session(request.api.key)
@@ -546,7 +548,10 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self._loop.call_soon(self._flush)
 
     def _identify_by_certificate(self) -> bool:
-        """Use the principal of the client's certificate, if it has one. Return False if the rules reject it."""
+        """Use the principal of the client's certificate, if it has one. Return False if the rules reject it.
+
+        On a listener with a SASL login, that login decides the principal instead.
+        """
         certificates = self._broker.client_certificates
         if certificates is None or self._listener.client_auth == "none" or self.login is not None:
             return True
@@ -611,7 +616,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _cancel_delayed(self) -> None:
         """Cancel the open requests that may wait for an event, such as a Fetch request that waits for records."""
         for slot in list(self._slots):
-            if slot.repetition is not None and slot.repetition.cancel():
+            if slot.repetition is not None and slot.repetition.cancel():  # True for a Fetch on the fast path
                 self._complete(slot)
             elif slot.request is not None and slot.request.api.delayable:
                 slot.is_abandoned = True

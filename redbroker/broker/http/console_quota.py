@@ -73,7 +73,7 @@ class ConsoleQuota:
                 await response(scope, receive, send)
                 return
             await asyncio.sleep(throttle_s)
-        headers.append((PAGE_BYTES_HEADER, b"%d" % page_bytes))
+        headers.append((PAGE_BYTES_HEADER, b"%d" % page_bytes))  # limits what the console loads for this page
         await self._pass_on_and_charge({**scope, "headers": headers}, receive, send, client)
 
     async def _pass_on_and_charge(self, scope: Scope, receive: Receive, send: Send, client: PageClient) -> None:
@@ -95,7 +95,7 @@ class ConsoleQuota:
             first_message = None
             if message["type"] == "http.request":
                 has_whole_body = not message.get("more_body")
-            elif has_whole_body:
+            elif has_whole_body:  # a disconnect: hold it back until the bytes are charged
                 await response_started.wait()
             return message
 

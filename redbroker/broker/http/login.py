@@ -79,7 +79,7 @@ class HttpLogin:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request: pass it on, or reject it before anything else reads it."""
         if self.console is not None and scope["path"] not in PROBES | METRICS_PATHS:
-            await self.console(scope, receive, send)
+            await self.console(scope, receive, send)  # it has its own login
             return
         if scope["path"] in PROBES:
             await self.app(scope, receive, send)

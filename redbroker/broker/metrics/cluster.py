@@ -48,6 +48,7 @@ def write_partitions(text: Text, exported: ExportedPartitions, node_id: int, *, 
             labels = format_labels(topic=topic.name, partition=partition)
             states_by_labels[labels] = state
     current_offsets = [(labels, state.log_end_offset) for labels, state in states_by_labels.items()]
+    # Partitions of retry topics that never had a record export only their end offset.
     unused_offsets = [(format_labels(topic=topic.name, partition=partition), 0) for topic, partition in exported.unused]
     end_offsets = current_offsets + unused_offsets
     start_offsets = [(labels, state.log_start_offset) for labels, state in states_by_labels.items()]
@@ -79,6 +80,7 @@ def write_traffic(text: Text, exported: ExportedPartitions) -> None:
     for (topic, partition), state in zip(exported.partitions, exported.states, strict=True):
         if state is not None:
             labels = format_labels(topic=topic.name, topic_id=topic.id, partition=partition)
+            # A counter that the last scrape did not have begins at 0, because `rate()` ignores the first value.
             is_new = (topic, partition) in exported.were_unused
             record_counts.append((labels, 0 if is_new else state.log_end_offset))
             byte_counts.append((labels, 0 if is_new else state.appended_bytes))

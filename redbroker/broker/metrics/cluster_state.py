@@ -53,20 +53,21 @@ async def render_cluster_state(
     workers = engine.workers
     if workers.node_id < 0 or not workers.live():  # this worker is not registered
         return b""
-    reads_all = problems.is_work_due()
-    if reads_all:  # a new controller may not know all groups yet, whose problems would seem to have ended
+    refreshes_problems = problems.is_work_due()  # only in the controller, which then reads all groups
+    if refreshes_problems:  # a new controller may not know all groups yet, whose problems would seem to have ended
         with contextlib.suppress(KafkaError):
             await engine.groups.refresh_list()
     all_group_names = list(engine.groups.group_list.summaries)
     group_names = [name for name in all_group_names if workers.owns(name)]
     transactional_ids = list(engine.transactions.maintained)
     survey = LogSurvey(engine.log, engine.status)
-    process_count = 1 if reads_all else len(workers.live())
+    process_count = 1 if refreshes_problems else len(workers.live())
     await survey.skip_unwritten_retries(engine.topics.all(), all_group_names, process_count)
     groups_max = settings.metrics_groups_max
     ranked_names = select_diverse_names(group_names, len(group_names))
+    # The groups beyond the limit take turns to be read. `turns.sums` keeps their last lags, summed up by topic.
     exported_names = ranked_names[:groups_max] + turns.begin_turn(ranked_names[groups_max:], groups_max)
-    read_names = all_group_names if reads_all else exported_names
+    read_names = all_group_names if refreshes_problems else exported_names
     # Groups come first: a lag is too low if its log is read before its commit.
     lags = dict(zip(read_names, await engine.lags.read(read_names, survey=survey), strict=True))
     groups, summed_up_count = await _reduce_groups(broker, {name: lags[name] for name in exported_names}, survey, turns)
@@ -91,7 +92,7 @@ async def render_cluster_state(
         "Partitions, groups and others without metrics, because of the limits.",
         [(format_labels(kind=kind), count) for kind, count in left_out_counts.items()],
     )
-    if reads_all:
+    if refreshes_problems:
         await problems.refresh_work(lags, survey)
     if workers.is_controller():
         await _append_totals(text, engine, memory)
@@ -119,7 +120,8 @@ async def _reduce_groups(
 ) -> tuple[dict[str, GroupLag], int]:
     """Return what is exported of up to `metrics_groups_max` groups, and how many of their offsets are summed up.
 
-    A group beyond `metrics_partitions_max` has one lag for each topic. The other groups are stored in `turns`.
+    A group whose partitions do not fit into `metrics_partitions_max` has one summed-up lag for each topic. The groups
+    beyond `metrics_groups_max` are not read in each scrape, so their sums go to `turns`, which keeps them for export.
     """
     groups_max = broker.settings.metrics_groups_max
     offsets_left = broker.settings.metrics_partitions_max

@@ -227,7 +227,7 @@ async def render_masters(
 
     # Each master is assigned to one worker, so that its details appear only once in the metrics of all workers.
     exported_addresses = [address for address in masters if workers.owns(f"redis:{address}")]
-    # A master that does not respond keeps its last share, but is down, not full.
+    # A master that does not respond still has its last known use of memory, but is down, not full.
     full_masters = {address: "memory" for address in engine.pressure.list_full_masters() if masters.get(address)}
     write_masters(text, masters, exported_addresses, {**full_masters, **rejections})
     evictable = [

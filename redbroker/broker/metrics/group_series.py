@@ -71,6 +71,7 @@ def sum_up_topics(group_lag: GroupLag) -> GroupLag:
 
 
 def _sum_up_lags(lags: Sequence[Lag]) -> Lag:
+    """Return one lag for several partitions: the sums of their offsets and counts, and the largest of their ages."""
     offsets = [lag.committed.offset for lag in lags if lag.committed is not NO_COMMIT]
     backlogs = [lag.backlog for lag in lags if lag.backlog]
     return Lag(
@@ -86,6 +87,7 @@ def _sum_up_lags(lags: Sequence[Lag]) -> Lag:
 
 
 def _sum_up_backlogs(backlogs: Sequence[Backlog]) -> Backlog:
+    """Return one backlog of a share group for several partitions: the sums of their counts, and the longest wait."""
     members = Counter[str]()
     for backlog in backlogs:
         members.update(backlog.members)

@@ -37,7 +37,12 @@ class PartitionSeries:
     async def advance(
         self, survey: LogSurvey, led_partitions: Sequence[tuple[Topic, int]], count_max: int
     ) -> ExportedPartitions:
-        """Read up to `count_max` partitions for the next scrape. The unused ones are the first to be left out."""
+        """Choose up to `count_max` partitions for this scrape, and read their state.
+
+        A partition of a retry topic that never had a record is "unused", and exports only its end offset. Partition 0
+        is exempt, so that queries about the topic have a result. Partitions of retry topics without records are the
+        first to be left out. The unused ones are remembered, so that the next scrape can begin their counters at 0.
+        """
         retries = [(topic, index) for topic, index in led_partitions if topic.name in survey.retry_topics]
         unwritten = set()
         for partition, state in zip(retries, await survey.load_statuses(retries), strict=True):

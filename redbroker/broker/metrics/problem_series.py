@@ -53,13 +53,14 @@ class ProblemSeries:
         self._forget()
 
     def _forget(self) -> None:
+        """Drop all known problems, of Redis (the storage) and of services, groups and topics (the work)."""
         self._storage: StorageState | None = None
         self._dismissals: Dismissals | None = None
         self._storage_problems: list[Problem] = []
         self._work_problems: list[Problem] = []
         self._read_s: float | None = None  # when the work was last read
-        self._due_s = float("-inf")
-        self._known_until_s = float("-inf")
+        self._due_s = float("-inf")  # when the work is to be read again
+        self._work_known_until_s = float("-inf")  # from then on, `render` reports that the work is unknown
 
     def close(self) -> None:
         """Cancel a read from Redis."""
@@ -73,21 +74,26 @@ class ProblemSeries:
         return self._storage_task
 
     async def _refresh_storage(self) -> None:
+        """Read the problems of Redis, and which problems operators have dismissed. Only the controller does this.
+
+        If this scrape also reads the problems of services, groups and topics (the work), that read gets `LATE_S`: if it
+        has not ended by then, `render` reports them as unknown.
+        """
         if not self._engine.workers.is_controller():
             self._forget()
             return
         if self.is_work_due():
-            self._known_until_s = min(self._known_until_s, time.monotonic() + LATE_S)
+            self._work_known_until_s = min(self._work_known_until_s, time.monotonic() + LATE_S)
         try:
             state, _ = await asyncio.gather(
                 load_storage_state(self._engine, self._extensions), self._refresh_dismissals()
             )
-            self._store_storage(state)
+            self._replace_storage_problems(state)
         except Exception:
             self._storage = None
             log.exception("The problems of Redis could not be read.")
 
-    def _store_storage(self, state: StorageState) -> None:
+    def _replace_storage_problems(self, state: StorageState) -> None:
         """Replace the problems of the storage, except those about which `state` knows nothing."""
         unread_kinds = set()
         if state.losses is None:
@@ -108,16 +114,20 @@ class ProblemSeries:
         return self._engine.workers.is_controller() and time.monotonic() >= self._due_s
 
     async def refresh_work(self, group_lags: Mapping[str, GroupLag | KafkaError], survey: LogSurvey) -> None:
-        """Find the problems of the work. An error is only logged, so that it takes no other metric away."""
+        """Read the problems of services, groups and topics (the work), and set when the next read is due.
+
+        This first waits for the state of Redis, which shows whether services can report at all. After a failure,
+        `render` reports the work as unknown. An error is only logged, so that it takes no other metric away.
+        """
         if self._storage_task is not None:
             await asyncio.wait({self._storage_task})
         is_read = False
         try:
             await self._add_new_losses()
-            is_read = await self._try_work(group_lags, survey)
+            is_read = await self._replace_work_problems(group_lags, survey)
         except Exception:
             log.exception("The problems of services and groups could not be read.")
-        self._known_until_s = float("inf") if is_read else float("-inf")
+        self._work_known_until_s = float("inf") if is_read else float("-inf")
         self._due_s = time.monotonic() + compute_delay_s(group_lags)
 
     async def _add_new_losses(self) -> None:
@@ -126,18 +136,24 @@ class ProblemSeries:
         if state is not None and not state.stops_reports:
             updated_state = await update_storage_state(self._engine, self._extensions, state)
             if self._storage is state:  # otherwise a later scrape has read a newer one
-                self._store_storage(updated_state)
+                self._replace_storage_problems(updated_state)
 
-    async def _try_work(self, group_lags: Mapping[str, GroupLag | KafkaError], survey: LogSurvey) -> bool:
-        if not self._has_reports():
+    async def _replace_work_problems(self, group_lags: Mapping[str, GroupLag | KafkaError], survey: LogSurvey) -> bool:
+        """Read the problems of services, groups and topics, keep them for `render`, and return True.
+
+        Return False and change nothing if the read is incomplete, or if Redis keeps services from reporting, so that
+        they would seem to have stopped. An earlier problem stays if its group, or the dead letters, could not be read
+        this time: it is not known to have ended.
+        """
+        if not self._can_services_report():
             return False
         facts, dead_letters = await load_work(self._engine, self._extensions, group_lags, survey)
-        if not facts.is_complete or not self._has_reports():
+        if not facts.is_complete or not self._can_services_report():
             return False
         problems = build_service_map(facts, dead_letters, ReportRequest())["problems"]
         unread_groups = set(facts.unreadable_groups)
         for problem in problems:
-            if problem["kind"] == "unknown":
+            if problem["kind"] == "unknown":  # it names the groups whose lag could not be read
                 unread_groups.update(reader["group"] for reader in problem["readers"])
         kept = []
         for problem in self._work_problems:
@@ -149,15 +165,16 @@ class ProblemSeries:
         self._read_s = time.monotonic()
         return True
 
-    def _has_reports(self) -> bool:
+    def _can_services_report(self) -> bool:
         return self._storage is not None and not self._storage.stops_reports
 
     def render(self) -> bytes:
-        """Return the metrics of the last known list."""
+        """Return the metrics of the last known problems. Only the controller exports them."""
         if not self._engine.workers.is_controller():
             return b""
         problems = [*self._list_storage_problems(), *self._work_problems]
-        if not self._has_reports() or time.monotonic() > self._known_until_s:
+        if not self._can_services_report() or time.monotonic() > self._work_known_until_s:
+            # Without facts, the only problem is one of the kind "unknown": topics and groups could not be read.
             problems += build_service_map(NO_FACTS, None, ReportRequest())["problems"]
         text = Text()
         write_problems(text, sort_problems(problems))
@@ -167,6 +184,10 @@ class ProblemSeries:
         return text.encode()
 
     def _list_storage_problems(self) -> list[Problem]:
+        """Return the problems of Redis, with the severity "dismissed" for those that an operator has accepted.
+
+        Until the dismissals have been read, each problem that can be dismissed (it has a `mark`) is "unknown".
+        """
         problems = [problem.copy() for problem in self._storage_problems]
         for problem in problems:
             if self._dismissals is None and problem["mark"] is not None:
@@ -189,12 +210,12 @@ def compute_delay_s(group_lags: Mapping[str, GroupLag | KafkaError]) -> float:
 
 
 def write_problems(text: Text, problems: Sequence[Problem]) -> None:
-    """Append a series for each reader of these sorted problems, or one for a problem without readers.
+    """Append a series for each reader (a group and a topic) of these sorted problems, or one if a problem has none.
 
     Beyond `SERIES_MAX`, the kinds take turns, so that a flood of one kind cannot hide another kind.
     """
     counts: dict[str, int] = {}
-    ranks: dict[str, tuple[bool, bool, int]] = {}
+    ranks: dict[str, tuple[bool, bool, int]] = {}  # by labels; the highest are left out first
     series_by_kind = Counter[str]()
     for problem in problems:
         own_topic = problem["name"] if problem["subject"] == "topic" else ""
@@ -210,7 +231,9 @@ def write_problems(text: Text, problems: Sequence[Problem]) -> None:
             )
             series_by_kind[problem["kind"]] += 1
             counts.setdefault(labels, max(1, problem["count"] or 0))
-            ranks.setdefault(labels, (problem["severity"] in QUIET, index > 0, series_by_kind[problem["kind"]]))
+            is_minor = problem["severity"] in QUIET
+            is_further_reader = index > 0
+            ranks.setdefault(labels, (is_minor, is_further_reader, series_by_kind[problem["kind"]]))
     exported = set(sorted(ranks, key=lambda labels: ranks[labels])[:SERIES_MAX])
     text.gauge(
         "redbroker_problem",

@@ -88,8 +88,8 @@ class Following:
     def respond(self, result: list[ReadResult] | None) -> list[Any] | None:
         """Return the segments of the response with the result of each partition, and count it in the metrics.
 
-        Return None if the normal handler must answer instead. The time that the request has waited is then subtracted
-        from its `max_wait_ms`.
+        Return None if the normal handler must answer instead: if `result` is None, because the wait has delivered
+        none, or if it may not be sent. The time that the request has waited is then subtracted from `max_wait_ms`.
         """
         broker = self._broker
         request = self._request

@@ -93,7 +93,7 @@ class LearnedRequests:
         if the client has rarely repeated the requests that were remembered so far.
         """
         learned_count_max = PRODUCES_MAX + self.repeat_count // REPEATS_PER_LEARNED_REQUEST
-        written = self._connection.written  # None until a request has reached the log
+        written = self._connection.written  # its counts of records by topic; None until a request has reached the log
         if self._learned_count > learned_count_max or written is None:
             return
         produce = learn_produce(self._broker, request, session, written)

@@ -154,7 +154,8 @@ class RepeatedProduce:
     def __init__(self, broker: Broker, request: Request, topic: Topic, header: bytes, written: dict[str, int]) -> None:
         """Build the patterns for later requests and their responses from a decoded request, which loses its partitions.
 
-        `header` is the beginning of its frame, up to the body. `written` is that of the connection.
+        `header` is the beginning of its frame, up to the body. `written` has the records of the connection's client
+        by topic, to which the repeated requests add theirs.
         """
         self._written = written
         self.topic = topic
@@ -226,7 +227,7 @@ class RepeatedProduce:
         """Return the segments of all responses, and count the requests, which took `seconds`, in the metrics."""
         stored: dict[int, tuple[Iterator[int], int]] = {}
         for partition, group in groups.items():
-            if not group.offsets:
+            if not group.offsets:  # it has them only if all its batches were simply stored
                 return self._encode_mixed_responses(repeats, groups, seconds)
             stored[partition] = (iter(group.offsets), group.log_start_offset)
         metrics = self._broker.metrics

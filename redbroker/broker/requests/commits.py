@@ -51,7 +51,8 @@ async def store_offsets(
     for result, error in zip(results, errors, strict=True):
         if error is not None:
             result.error_code = translate_error(error)
-    if request.member_id and commits and not any(errors):  # without a member, it may be an admin who moves offsets
+    # Count the consumed records for the map of services. Without a member, it may be an admin who moves offsets.
+    if request.member_id and commits and not any(errors):
         ctx.broker.traffic.count_commits(
             ctx.connection, ctx.session.principal, ctx.client_id, request.group_id, commits
         )

@@ -93,8 +93,8 @@ async def require_keep_permission(
 ) -> None:
     """Raise TOPIC_AUTHORIZATION_FAILED if the client changes a queue's `keep`, but may not configure its topics.
 
-    It is stored with the group, where all versions look for it. But it deletes records of the topics, so it needs the
-    same permission as their `retention.ms`: Create for a new topic, and otherwise AlterConfigs.
+    `keep` is a config of the job queue's group, where all versions look for it. But it deletes records of the topics,
+    so it needs the same permission as their `retention.ms`: Create for a new topic, and otherwise AlterConfigs.
     """
     stored_keep = current.overrides.get(KEEP)
     remaining_keep = None if KEEP in changes.unset else stored_keep
@@ -108,10 +108,12 @@ async def require_keep_permission(
 
 
 def add_dlq_trust(changes: ConfigChanges, current: CurrentConfigs, ctx: RequestContext) -> ConfigChanges:
-    """Return the changes of a group with `DLQ_TRUSTED`: whether the client may use the dead-letter topic that it names.
+    """Return the changes of a job queue's group, with `DLQ_TRUSTED` set to what the client's permissions justify.
 
-    Otherwise a member with more permissions would copy this client's jobs there. The name is stored in each case,
-    because a service that only sends jobs names the topic, too.
+    That config is "false" if the dead-letter topic in `DLQ` was named by a client that may neither write to it nor
+    create it. Otherwise a member with more permissions would copy this client's jobs there. The name is stored in each
+    case, because a service that only sends jobs names the topic, too. A trusted name stays trusted. If the name is
+    trusted or removed, the old flag goes, unless the client sets it itself.
     """
     before = current.overrides
     after = {name: value for name, value in before.items() if name not in changes.unset} | changes.set

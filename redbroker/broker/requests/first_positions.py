@@ -46,18 +46,29 @@ class Origin(NamedTuple):
 
 
 def note_commits(ctx: RequestContext, name: str, commits: Mapping[TopicPartition, Committed]) -> None:
-    """Note the partitions without a commit that a member of this client owns in a group."""
+    """Have it stored, in the background, for which partitions an OffsetFetch request of the group has no commit.
+
+    This is the first of three requests that show that a Kafka consumer begins at the end of a partition; ListOffsets
+    and Fetch follow. The SDK is left out, because it commits where it begins. So is a client that may not read the
+    group `name`, and thus is no member.
+    """
     partitions = [partition for partition, commit in commits.items() if commit is NO_COMMIT]
     if not partitions or ctx.connection.is_sdk or not ctx.allows(Permission.READ_GROUP, name, quiet=True):
         return
     origin = Origin(_hash_client(ctx), monotonic())
     owner_suffix = f" {ctx.client_id or ''} {ctx.session.host}"
-    step = partial(_store_commits, ctx.engine, origin, name, partitions, owner_suffix)
+    step = partial(_store_uncommitted, ctx.engine, origin, name, partitions, owner_suffix)
     ctx.broker.bookkeeping.add(step, key=("commits", origin.client), delay_s=COMMITS_DELAY_S, size=len(partitions))
 
 
 def note_ends(ctx: RequestContext, ends: Mapping[TopicPartition, int | None]) -> None:
-    """Note the ends that a client gets, and watch for its next read there. None is a request for another offset."""
+    """Have it stored, in the background, which end offsets a ListOffsets request has returned to a Kafka client.
+
+    In `ends`, None means that it has asked for another offset. A consumer begins at the end if it has found no commit
+    (`note_commits`), asks for the end, and then fetches from there (`note_reads`). For that last check, the partitions
+    are added to `watched_ends` at once, and to `asked_ends` as soon as it is known that the client has found no commit
+    there. The others are then no longer watched.
+    """
     connection = ctx.connection
     if not ends or connection.is_sdk:
         return
@@ -74,14 +85,18 @@ def note_ends(ctx: RequestContext, ends: Mapping[TopicPartition, int | None]) ->
             _unwatch_unasked(connection, ends, origin.time_s)
 
     if not bookkeeping.add(store, key=("ends", origin.client), delay_s=DELAY_S, size=len(ends)):
-        return
+        return  # too much is pending, so the step was dropped
     for partition, end in ends.items():
         if end is not None:
             connection.watched_ends[partition] = origin.time_s
 
 
 def note_reads(ctx: RequestContext, reads: Iterable[Read]) -> None:
-    """Note from where a client reads in the `watched_ends` of its connection. Each counts for one read."""
+    """Have it checked, in the background, whether a Fetch request reads from the ends that its client has asked for.
+
+    That would show that a consumer begins at the end. `watched_ends` has the partitions for whose end the client has
+    asked, and when. Only the first read after that counts, and partitions without one are dropped after `START_MS`.
+    """
     watched_ends = ctx.connection.watched_ends
     offsets = {}
     for read in reads:
@@ -94,14 +109,18 @@ def note_reads(ctx: RequestContext, reads: Iterable[Read]) -> None:
         del watched_ends[partition]
         ctx.connection.asked_ends.pop(partition, None)
     if offsets:
-        step = partial(_store_reads, ctx.engine, ctx.connection, offsets)
+        step = partial(_confirm_starts_at_end, ctx.engine, ctx.connection, offsets)
         ctx.broker.bookkeeping.add(step, key=("ends", _hash_client(ctx)), size=len(offsets))
 
 
-async def _store_commits(
+async def _store_uncommitted(
     engine: Engine, origin: Origin, name: str, partitions: Iterable[TopicPartition], owner_suffix: str
 ) -> None:
-    """Open a position in each of the partitions whose owner ends with the client id and host of `owner_suffix`."""
+    """Store that a client has found no commit of the group `name`, in those of the partitions that it is assigned.
+
+    Its next requests then show whether it begins at their end. The owner of a partition has the form `member_id epoch
+    client_id host`, and `owner_suffix` has the last two parts for this client.
+    """
     opened_ms = await find_earliest_ms(engine.activity, origin.time_s)
     # The group is loaded last. Its offsets can only be deleted without a member, which then gets no position.
     group = await engine.groups.get(name)
@@ -123,8 +142,14 @@ def _unwatch_unasked(connection: ConnectionState, partitions: Iterable[TopicPart
             del connection.watched_ends[partition]
 
 
-async def _store_reads(engine: Engine, connection: ConnectionState, offsets: Mapping[TopicPartition, int]) -> None:
-    """Confirm those `asked_ends` of a connection from which its client has read."""
+async def _confirm_starts_at_end(
+    engine: Engine, connection: ConnectionState, offsets: Mapping[TopicPartition, int]
+) -> None:
+    """Store that a consumer begins at the end, wherever it fetches from the end offset that ListOffsets returned.
+
+    `offsets` are those of its first Fetch request since then. If an earlier member has begun at a lower end without a
+    commit, the records in between are stored as skipped.
+    """
     read_ends = {}
     for partition, offset in offsets.items():
         asked = connection.asked_ends.pop(partition, None)
@@ -135,7 +160,11 @@ async def _store_reads(engine: Engine, connection: ConnectionState, offsets: Map
 
 
 async def _store_skipped(engine: Engine, name: TopicPartition, asked: AskedEnd) -> None:
-    """Store the records between the ends of two members as a loss. A group that never commits does not want them."""
+    """Store as a loss of the group that it has skipped records, because two members have each begun at the end.
+
+    The first has committed nothing, so the second has begun at a later end. Nothing is stored for a group without any
+    commit: a group that never commits does not want these records.
+    """
     topic = engine.topics.get(name.topic)
     if topic is None or not await engine.offsets.fetch(asked.group):
         return

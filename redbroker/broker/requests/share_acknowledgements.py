@@ -49,6 +49,7 @@ async def apply_acknowledgements(
     topics = await find_topics(ctx, Permission.READ_TOPIC, [topic_id for topic_id, _ in batches_by_partition])
     settings = ctx.engine.topics.configs.group_settings(session.group)
     limits = ShareLimits.of(settings)
+    # Records that have failed for good are copied to a dead-letter topic.
     on_dead = partial(ctx.engine.dead_letters.copy, may_write=partial(ctx.allows, Permission.WRITE_TOPIC))
 
     async def acknowledge_partition(topic_or_error: Topic | ErrorCode, partition: Partition) -> KafkaError | None:

@@ -59,7 +59,11 @@ class ClientTraffic:
     def count_commits(
         self, connection: ConnectionState, principal: str, client_id: str | None, group: str, commits: Iterable[Commit]
     ) -> None:
-        """Count by how much a consumer has advanced. A Fetch request does not say for which group it reads."""
+        """Count how far a consumer's commits have advanced. The map of services shows that as the records it reads.
+
+        Fetch requests cannot be counted instead, because they do not name the group. The first commit of a partition
+        only sets the starting point, and a client has at most `FLOWS_MAX` pairs of topic and group.
+        """
         client = self._join_client(connection, principal, name_kafka_client(client_id, fallback=group))
         if client is None:
             return
@@ -72,7 +76,10 @@ class ClientTraffic:
             offsets[commit.partition] = commit.offset
 
     def _join_client(self, connection: ConnectionState, principal: str, name: str) -> Client | None:
-        """Return the client with this name, to which the connection now belongs. None if it is not counted."""
+        """Return the traffic counters of this user and client name, and add the connection to them.
+
+        Return None for the SDK, which reports its own traffic, and for a new client if there are too many.
+        """
         if connection.is_sdk:
             return None
         client = self._clients.get((principal, name))
@@ -98,7 +105,11 @@ class ClientTraffic:
         self._offsets = {flow: offsets for flow, offsets in self._offsets.items() if flow in flows}
 
     async def _report(self, principal: str, name: str, client: Client) -> None:
-        """Report a client if that is due. Forget it when it has neither a connection nor recent records."""
+        """Store in Redis, for the map of services, at which rates a Kafka client writes and reads, if that is due.
+
+        Deleted topics are dropped first. A client with neither a connection nor recent records gets a last report, and
+        is forgotten.
+        """
         client.connections = {connection for connection in client.connections if not connection.is_lost}
         for topic in [topic for topic in client.written if self._engine.topics.get(topic) is None]:
             del client.written[topic]

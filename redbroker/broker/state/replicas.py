@@ -88,7 +88,10 @@ class Copies:
             await asyncio.wait([self._read_task], timeout=remaining_s)
 
     def get_replicas(self, topic: Topic, partition: int, leader: int) -> Replicas:
-        """Return the node ids of a partition's replicas: the worker `leader`, and with voters the other copies."""
+        """Return the node ids of a partition's replicas: the worker `leader`, and with voters the other copies.
+
+        Voters are the processes that decide on failovers of Redis. A copy is a Redis replica, under a made-up node id.
+        """
         storage = self._engine.storage
         if storage.quorum is None:
             only_leader = [leader]
