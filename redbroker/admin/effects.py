@@ -191,7 +191,7 @@ async def _measure_impact(
     work_key = (kind, work["owner"])
     lost = work["open"]
     repeated = 0
-    restarts_at_end = kind == "jobs" and work["begins_at_end"]
+    restarts_at_end = kind == "jobs" and work["begins_at_end"]  # without offsets, the queue skips all present jobs
     if change == "seek":
         if kind == "retries" and work["owner"]:
             targets = await _drop_forward_moves(cluster, work["owner"], topic, targets)
@@ -200,10 +200,11 @@ async def _measure_impact(
         repeated = work_after_targets[work_key]["done"]
     elif change == "delete group" and not restarts_at_end:
         # Without its offsets, the group reads the topic from the start. So it skips nothing, but repeats what is done.
-        # Finished repairs are deleted together with the offsets.
+        # The exception is the retry topic with the records that a user has sent to this group again: its finished
+        # records are deleted together with the offsets.
         lost = 0
-        has_repairs = kind == "retries" and topic.name.endswith(RERUN_SUFFIX)
-        repeated = 0 if has_repairs else work["done"]
+        is_rerun_topic = kind == "retries" and topic.name.endswith(RERUN_SUFFIX)
+        repeated = 0 if is_rerun_topic else work["done"]
 
     # Delayed jobs and schedules wait outside of the log. So only deleting or emptying the topic affects them.
     delayed = 0
@@ -222,7 +223,11 @@ async def _measure_impact(
 
 
 async def _drop_forward_moves(cluster: Cluster, group: str, topic: Topic, targets: Mapping[int, int]) -> dict[int, int]:
-    """Return the targets of a seek without those that lie ahead of a consumer group: there, it keeps what is done."""
+    """Return the targets of a seek that move a consumer group backward, or leave it where it is.
+
+    Only these repeat records: after a move forward, the group still knows which later ones it has finished. A group
+    that does not exist repeats none.
+    """
     if await cluster.load_report(catalog.GROUP_OFFSETS, group) is None:
         return {}
     committed = await load_offsets(cluster, group)

@@ -64,6 +64,7 @@ def fold_lag_rows(rows: Iterable[LagRow]) -> list[FoldedLagRow]:
 
 
 def _fold_rows_of_group(group: str, rows: Sequence[LagRow]) -> list[FoldedLagRow]:
+    """Return a row for each topic of one group that is not its retry topic, with the lag of its retries added."""
     topics = [reader.topic for reader in list_readers(rows)]
     original_topics = find_own_retry_topics(group, topics)
     retry_rows: dict[str | None, list[LagRow]] = {}

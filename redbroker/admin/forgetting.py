@@ -28,7 +28,10 @@ class ForgetPlan(NamedTuple):
 
 
 async def plan_forgetting(cluster: Cluster, name: str, topic: str) -> ForgetPlan:
-    """Return what a group would forget. Raises `UsageError` or `KafkaError` if it cannot, or the caller may not."""
+    """Return what a group would forget. Raises `UsageError` or `KafkaError` if it cannot, or the caller may not.
+
+    To forget a topic means that the group loses its committed offsets there, and in its retry topics for that topic.
+    """
     await cluster.require_permission(Permission.DELETE_GROUP, name)
     await cluster.require_permission(Permission.READ_TOPIC, topic)
     await require_no_streams(cluster, name, format_command("streams reset", name, options=["--to", "start"]))

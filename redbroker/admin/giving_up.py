@@ -32,7 +32,11 @@ class GiveUpPlan(NamedTuple):
 
 
 async def plan_give_up(cluster: Cluster, group: str, topic: str, partition: int, offset: int) -> GiveUpPlan:
-    """Return what is known of a waiting record. Raises a KafkaError if the caller cannot give it up."""
+    """Return what is known of a waiting record. Raises a KafkaError if the caller cannot give it up.
+
+    With `keep_order`, a key waits until its failed record is finished. To give that record up makes its next attempt
+    the last one, so that it becomes a dead letter if it fails again.
+    """
     await cluster.require_permission(Permission.READ_GROUP, group)
     await cluster.require_permission(Permission.READ_TOPIC, topic)
     snapshot = await load_key_snapshot(cluster, group)
@@ -56,7 +60,11 @@ async def load_key_snapshot(cluster: Cluster, group: str) -> GroupSnapshot:
 
 
 def find_owner_rows(snapshot: GroupSnapshot, topic: str, partition: int, offset: int) -> list[WaitingKeyRow]:
-    """Return the key that waits for a record, or else the keys of the member that may have it. Raises KafkaError."""
+    """Return the row of the key that waits for a record. Raises KafkaError if no key can wait for it.
+
+    A snapshot lists only a limited number of waiting keys. If this one may be among the others, return the listed keys
+    of the member that has its partition: they show that member, and its dead-letter topic.
+    """
     row = find_waiting_key(snapshot, topic, partition, offset)
     owner_rows = [row] if row else _list_keys_of_owner(snapshot, topic, partition, offset)
     if owner_rows:
@@ -80,7 +88,8 @@ def require_dlq(group: str, row: WaitingKeyRow) -> str:
 def _list_keys_of_owner(snapshot: GroupSnapshot, topic: str, partition: int, offset: int) -> list[WaitingKeyRow]:
     """Return the listed keys of the member in which an unlisted key may wait for this record, if there is one."""
     rows = snapshot["waiting_keys"]
-    if len(rows) == snapshot["waiting_key_count"]:
+    are_all_listed = len(rows) == snapshot["waiting_key_count"]
+    if are_all_listed:
         return []
     for owned in snapshot["partitions"]:
         is_uncommitted = (owned["committed"] or 0) <= offset < owned["end"]

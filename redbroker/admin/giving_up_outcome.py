@@ -54,9 +54,10 @@ async def give_up_and_wait(
 
 
 async def _is_finished(cluster: Cluster, group: str, partition: TopicPartition, offset: int, key: bytes | None) -> bool:
-    """Return whether a group has stored that a record is finished, and no longer lists it.
+    """Return whether a group has stored that a record is finished, and no longer lists a key that waits for it.
 
-    The list alone is no proof: it leaves keys out, and also ends when the process dies.
+    The list alone is no proof: it leaves keys out, and also ends when the process dies. So the committed offset must
+    have passed the record, or the commit must have it among the later records that are done.
     """
     if find_waiting_key(await load_snapshot(cluster, group), *partition, offset):
         return False
@@ -79,7 +80,11 @@ async def _load_ends(cluster: Cluster, dlq: str) -> dict[int, int] | None:
 async def _find_outcome(
     cluster: Cluster, group: str, record: ConsumerRecord, dlq: str, earlier_ends: dict[int, int]
 ) -> Outcome:
-    """Look for the dead letter of a finished record among those after `earlier_ends`."""
+    """Return "dead" if a finished record has a dead letter of this group, and "succeeded" if it has none.
+
+    Only what was appended after `earlier_ends` is searched: the end offsets of `dlq` before the record was given up.
+    The outcome is "unknown" if that cannot be read, or if an open transaction may hide the dead letter.
+    """
     first = parse_history(record)  # of a retry, the dead letter names the original
     origins = {(record.topic, record.partition, record.offset), (first.topic, first.partition, first.offset)}
     try:

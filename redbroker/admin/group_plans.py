@@ -79,7 +79,12 @@ async def plan_seek(cluster: Cluster, name: str, position: Position, selectors: 
 
 
 async def _count_done(cluster: Cluster, name: str, moves: Sequence[groups.Move]) -> tuple[int, int, int]:
-    """Where records wait, count the finished and other offsets that moves pass, and the finished ones they reread."""
+    """Count three kinds of offsets, in the partitions where a group has finished records after its committed offset.
+
+    That happens while an earlier record waits for a retry. The counts are: the finished offsets that moves forward
+    pass, the unfinished ones that they skip, and the finished ones after the old offset that the other moves read
+    again.
+    """
     changes = [(move, move["change"]) for move in moves if move["change"] is not None]
     positions = await load_noted_positions(cluster, name) if changes else {}
     passed_count = 0
@@ -95,7 +100,8 @@ async def _count_done(cluster: Cluster, name: str, moves: Sequence[groups.Move])
             passed_count += done_count
             passed_open_count += change - done_count
         else:
-            # With open keys, the note does not say how many. Then all count.
+            # The commit can also say "this key is unfinished from here on", without a number. All offsets from
+            # there on then count as finished.
             open_count = position.find_open(read_start, position.done.end).listed_count
             replayed_count += max(0, position.done.end - read_start - open_count)
     return passed_count, passed_open_count, replayed_count

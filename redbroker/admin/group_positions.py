@@ -23,7 +23,7 @@ METADATA_MAX = 4_096
 
 
 async def load_noted_positions(cluster: Cluster, name: str) -> dict[TopicPartition, GroupPosition]:
-    """Return the positions in which a group has finished records after its offset."""
+    """Return the position of a group in each partition where it has finished records after its committed offset."""
     return parse_done_rows(await cluster.load_report(catalog.GROUP_DONE, name))
 
 
@@ -50,10 +50,10 @@ async def store_positions(
     planned: Mapping[TopicPartition, int | None],
     ledgers: Mapping[TopicPartition, str],
 ) -> None:
-    """Commit positions, with their ledgers of skipped events, for a consumer group without members.
+    """Commit positions for a consumer group without members: each offset, and which later records are done.
 
-    A note is stored in the metadata if it fits. Otherwise it becomes a new journal. `planned` is that of
-    `Cluster.move_offsets`.
+    `ledgers` has the encoded list of the events that the group has skipped in a partition, which also goes into the
+    metadata. `planned` has the offsets that must still be committed (see `Cluster.move_offsets`), or is empty.
     """
     offsets = {partition: position.offset for partition, position in positions.items()}
 
@@ -70,13 +70,17 @@ async def store_positions(
     except KafkaError as error:
         if error.code is not ErrorCode.OFFSET_METADATA_TOO_LARGE:
             raise
-        await store(METADATA_MIN)
+        await store(METADATA_MIN)  # the cluster has a lower limit than the default
 
 
 async def store_note(
     cluster: Cluster, name: str, partition: TopicPartition, position: GroupPosition, *, room: int
 ) -> str:
-    """Return the word for the metadata of a position. If that needs more than `room`, store a journal first."""
+    """Return the word for a commit's metadata that says which records after the offset are done, or "" if none is.
+
+    If that list needs more than `room` characters, store it outside of the commit, as the only entry of a new journal,
+    and return a word that names this journal. A cluster without journals gets the long word anyway.
+    """
     if position.done is None:
         return ""
     word = format_done(position.offset, position.done.pack())

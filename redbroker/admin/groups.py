@@ -246,7 +246,11 @@ async def _move(
 ) -> None:
     """Set the offsets of a group, and keep what its commits say about skipped events.
 
-    A move forward keeps what is done. After a move backward, or to the same offset, all later records run again.
+    The commit of a consumer group can also list finished records after its offset. A move forward keeps that list.
+    After a move backward, or to the same offset, all later records run again.
+
+    `planned` has the offsets that the group had when the move was planned, or is empty without a plan. `report` has its
+    present offsets, and is None if it does not exist yet.
     """
     if report is None or _is_share_group(report):
         await cluster.move_offsets(name, offsets, planned=planned, share=_is_share_group(report))
@@ -303,7 +307,11 @@ async def delete_groups(cluster: Cluster, names: Sequence[str], *, force: bool =
 async def load_skipped_metadata(
     cluster: Cluster, group: str, new_offsets: Mapping[TopicPartition, int]
 ) -> dict[TopicPartition, str]:
-    """Return the metadata that lets what a group has skipped go along with its offsets, in a seek or a rename."""
+    """Return by partition the metadata that lists the events which a group has skipped for lack of a handler.
+
+    A seek or a rename commits it with `new_offsets`, so that these events can still be resent. Where an offset moves
+    forward, each range of skipped events is closed: it must not grow over the records that the move passes.
+    """
     rows = await cluster.load_report(catalog.GROUP_SKIPPED, group)
     metadata = {}
     for row in rows:

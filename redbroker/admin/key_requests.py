@@ -56,6 +56,9 @@ async def plan_key_request(
     """Return the request for these positions, for the keys with this cause, or else for all that wait now.
 
     Raises a KafkaError if the caller may not make it, or no member can follow it.
+
+    With `keep_order`, a key waits until its failed record is finished. The request asks the members to give up these
+    records, or to try them now. `cause` is a part of their error.
     """
     await cluster.require_permission(Permission.READ_GROUP, group)
     parsed_positions = sorted(set(map(parse_position, positions)))
@@ -72,6 +75,7 @@ async def plan_key_request(
         topics = _list_waiting_topics(snapshot)
         rows = [row for row in snapshot["waiting_keys"] if _has_cause(row, cause)]
         unlisted_count = snapshot["waiting_key_count"] - len(snapshot["waiting_keys"])
+        # The snapshot lists only some keys. The others may have the cause, too, so then each listed member is asked.
         owner_rows = snapshot["waiting_keys"] if unlisted_count else rows
         key_count = len(rows) + unlisted_count
         is_exact = not (cause and unlisted_count)
@@ -87,7 +91,7 @@ async def plan_key_request(
         action=action,
         members=members,
         topics=sorted(topics),
-        until_ms=readiness["now_ms"],
+        until_ms=readiness["now_ms"],  # keys that begin to wait later are not meant
         positions=[format_position(*position) for position in parsed_positions],
         cause=cause,
     )
@@ -105,7 +109,11 @@ def _has_cause(row: WaitingKeyRow, cause: str) -> bool:
 
 
 def _list_waiting_topics(snapshot: GroupSnapshot) -> set[str]:
-    """Return the topics in which keys wait, or in which unlisted ones may."""
+    """Return the topics in which keys wait, or in which unlisted ones may.
+
+    A snapshot lists only a limited number of keys. The others can be in any partition in which a member with listed
+    keys has uncommitted records.
+    """
     rows = snapshot["waiting_keys"]
     topics = {row["topic"] for row in rows}
     if len(rows) < snapshot["waiting_key_count"]:
@@ -134,7 +142,10 @@ def _check_request(request: KeyRequest) -> None:
 
 
 async def store_key_request(activity: Activity, caller: Caller, group: str, request: KeyRequest) -> None:
-    """Store a request, and write the audit line. One that is stored already changes nothing."""
+    """Store an operator's request to give up or retry waiting records, for the group's members to find.
+
+    This writes the audit line, too. A request that is stored already changes nothing.
+    """
     _check_request(request)
     if await activity.read(group, "key_requests", [request.id]):
         return

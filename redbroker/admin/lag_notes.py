@@ -25,7 +25,11 @@ class LagNote(NamedTuple):
 
 
 def list_lag_notes(group: str, rows: Iterable[Mapping[str, Any]]) -> list[LagNote]:
-    """Return a note for each topic with records that are not due. `rows` are the group's lags or partitions."""
+    """Return a note for each topic with records that are not due. `rows` are the group's lags or partitions.
+
+    A record is due if it waits for the group now. Others count as lag, too, but are finished already, or are held back
+    for the reason in `not_due`. Each topic gets one note for each reason.
+    """
     counts = Counter[tuple[str, str]]()
     for row in rows:
         if row["lag"] and row["done"]:

@@ -257,6 +257,8 @@ class OverRedis(Cluster):
                     raise error
 
     async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
+        # Stored renames that have ended are forgotten before and after the deletion. Otherwise one would hold again
+        # when its old group has lost its offsets, or when an unrelated group gets its new name.
         await self._forget_ended_renames()
         errors = await self.engine.groups.delete(names)
         for name, error in zip(names, errors, strict=True):
@@ -271,6 +273,7 @@ class OverRedis(Cluster):
             await self.engine.renames.forget_ended()
 
     async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
+        """Store a request that the member in which this record waits makes its last attempt. It reads that later."""
         plan = await plan_give_up(self, group, topic, partition, offset)
         request = {format_position(topic, partition, offset): plan.member.encode()}
         subject = {"group": group, "topic": topic, "partition": str(partition), "offset": str(offset)}

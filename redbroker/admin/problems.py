@@ -34,6 +34,7 @@ async def dismiss_problem(
     """
     engine = cluster.engine
     facts = await load_service_facts(engine, cluster.extensions)
+    # The stored dismissals are left out, so that a problem is also found if it is dismissed already.
     service_map = await load_service_map(engine, cluster.extensions, ReportRequest(), facts._replace(dismissals={}))
     all_problems = service_map["problems"]
     problems = [problem for problem in all_problems if problem["id"] == problem_id]
@@ -45,7 +46,8 @@ async def dismiss_problem(
         ids = [problem["id"] for problem in all_problems]
         suggestion = suggest_similar_name(problem_id, ids, "; `redbroker doctor` shows what can be dismissed.")
         raise UsageError(f"there is no problem {problem_id}{suggestion}")
-    if all(problem["mark"] is None for problem in problems):
+    can_be_dismissed = any(problem["mark"] is not None for problem in problems)  # the fingerprint that is stored
+    if not can_be_dismissed:
         remedy = f"{problems[0]['remedy']} {problems[0]['fix']}".strip()
         raise UsageError(f"the problem {problem_id} cannot be dismissed; fix: {remedy}")
     async with cluster.caller.audit_block("dismiss problem") as audit_fields:

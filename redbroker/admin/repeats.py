@@ -61,16 +61,20 @@ class Findings:
 
 
 async def _load_evidence(cluster: Cluster, copies: list[Copy], may_read: Callable[[str], bool]) -> Evidence:
-    """Load what is stored about some records, also what a trace gets from its search. Raises KafkaError."""
+    """Load the progress of groups and the states of dead letters for some records. Raises KafkaError.
+
+    `copies` are stored forms of these records, such as dead letters. A trace would find their other forms by a search.
+    Here, two kinds are read directly: originals that a group has not committed, and records that were resent.
+    """
     evidence = await load_evidence(cluster, copies, may_read)
-    more_copies = await _read_unpassed_originals(cluster, evidence)
+    more_copies = await _read_uncommitted_originals(cluster, evidence)
     more_copies += await _read_resent_copies(cluster, evidence, may_read)
     if not more_copies:
         return evidence
     return await load_evidence(cluster, evidence.copies + more_copies, may_read)
 
 
-async def _read_unpassed_originals(cluster: Cluster, evidence: Evidence) -> list[Copy]:
+async def _read_uncommitted_originals(cluster: Cluster, evidence: Evidence) -> list[Copy]:
     """Return the stored originals of dead letters, except those that their groups are known to have committed."""
     originals = set()
     for letter in evidence.copies:
@@ -90,7 +94,7 @@ async def _read_unpassed_originals(cluster: Cluster, evidence: Evidence) -> list
 
 
 async def _read_resent_copies(cluster: Cluster, evidence: Evidence, may_read: Callable[[str], bool]) -> list[Copy]:
-    """Return the copies that were resent to their topics."""
+    """Search the original topics for the records that a resend of the dead letters in `evidence` has appended."""
     originals = {copy.original for copy in evidence.copies if evidence.letter_states.get(copy.position) == "resent"}
     if not originals:
         return []
@@ -129,7 +133,11 @@ async def check_reruns(
 
 
 def _judge_rerun(copy: Copy, outcome: Outcome, evidence: Evidence) -> Findings:
-    """Return the findings for a record that is to run again for the group of `outcome`."""
+    """Return what the user must know before the record `copy` is sent again to only the group of `outcome`.
+
+    `outcome` is what has become of it in that group. `notes` only inform, `repeats` need the user to insist, and
+    `open_letter` refuses the rerun, because that dead letter should be resent instead.
+    """
     group = outcome.group
     findings = Findings([f"In the group {group}, the state of {copy.position} is: {outcome.state}."])
     if outcome.detail:
@@ -138,7 +146,7 @@ def _judge_rerun(copy: Copy, outcome: Outcome, evidence: Evidence) -> Findings:
         findings.notes.append(f"After a rerun, it still counts as skipped. Better use `{outcome.resend_command}`.")
     letter = outcome.dead_letter
     is_open = letter is not None and evidence.letter_states[letter] == "open"
-    if is_open and outcome.repair == "rerun":
+    if is_open and outcome.repair == "rerun":  # a resend of the dead letter would not repair this record
         findings.notes.append(f"Its dead letter {letter} names another record, and stays open. Dismiss it afterwards.")
     elif is_open:
         findings.open_letter = letter
@@ -173,6 +181,7 @@ async def check_resend(
         if state == "dismissed":
             findings.notes.append(f"The dead letter {name} was dismissed.")
         unsent_letters.append(dead_letter)
+        # Dead letters that the user has named are all read, for the findings above.
         if len(unsent_letters) > CHECKED_MAX and not selection.positions:
             break
     if len(unsent_letters) > CHECKED_MAX:
@@ -187,13 +196,15 @@ async def check_resend(
         findings.notes.append(_describe_failed_check(error))
         return findings
     _add_repetitions(cluster, findings, copies, evidence)
-    sends_only_parts = selection.corrected is None and all(map(_is_part, unsent_letters))
-    if not selection.only_failed_group and not sends_only_parts:
+    sends_only_parts = selection.corrected is None and all(map(_is_failed_part, unsent_letters))
+    reaches_all_groups = not selection.only_failed_group and not sends_only_parts
+    if reaches_all_groups:
         findings.notes += _describe_open_elsewhere(topic, evidence)
     return findings
 
 
-def _is_part(dead_letter: DeadLetter) -> bool:
+def _is_failed_part(dead_letter: DeadLetter) -> bool:
+    """Return whether only one of the records has failed into which a stream application has turned the original."""
     return dead_letter.target != dead_letter.history.topic
 
 
@@ -202,13 +213,17 @@ def _explain_repeated_results(dead_letter: DeadLetter, selection: Selection) -> 
     reason_to_keep = dict(dead_letter.record.headers).get(KEPT_HEADER)
     if reason_to_keep and selection.positions:  # it is left out unless it is named
         return explain_kept(reason_to_keep)
-    if _is_part(dead_letter) and selection.corrected is not None:
+    if _is_failed_part(dead_letter) and selection.corrected is not None:
         return PART_WARNING
     return ""
 
 
 def _add_repetitions(cluster: Cluster, findings: Findings, letters: Sequence[Copy], evidence: Evidence) -> None:
-    """Add a repeat for each dead letter whose record reaches its group again in another way, or a note if it may."""
+    """Add to `findings` where a resend of these dead letters would make a group handle a record twice.
+
+    That is so if the group has got the record in another way since, or still gets it: this goes into `repeats`. If it
+    is only possible, one note names all dead letters with the same reason for doubt.
+    """
     lines = build_lines(cluster, evidence)
     outcomes = {(line.origin, outcome.group): outcome for line in lines for outcome in line.outcomes}
     groups = {copy.position: copy.group for copy in evidence.copies}  # with their names after a rename

@@ -66,7 +66,10 @@ def has_in_cause(dead_letter: DeadLetter, part: str) -> bool:
 
 
 async def _require_dead_letter_topic(cluster: Cluster, topic: Topic) -> None:
-    """Raise `UsageError` if neither the name of a topic nor its newest records show that it is for dead letters."""
+    """Raise `UsageError` if neither the name of a topic nor its newest records show that it is for dead letters.
+
+    A topic without records is accepted.
+    """
     if USUAL_DEAD_LETTER_TOPIC.search(topic.name):
         return
     starts, ends = await resolve_newest_span(cluster, topic, CHUNK_SIZE)

@@ -13,7 +13,11 @@ if TYPE_CHECKING:
 
 
 def choose_resend_partition(dead_letter: DeadLetter, topic: Topic) -> int | None:
-    """Return the partition of `topic` to resend a dead letter to, or None to let the producer choose one."""
+    """Return the partition of `topic` to resend a dead letter to, or None to let the producer choose one.
+
+    A record goes back to its old partition if a known hash of its key still gives that one. If `topic` is not its
+    origin, it is an internal topic of a stream application, in which only a part of the record has failed.
+    """
     is_part = not dead_letter.get_failure_header("origin").startswith(f"{topic.name}/")
     if is_part:
         return _find_partition_of_part(dead_letter, topic)
@@ -47,7 +51,7 @@ def _is_placed_by_key(dead_letter: DeadLetter, topic: Topic) -> bool:
 
 
 def _find_partition_of_part(part: DeadLetter, topic: Topic) -> int | None:
-    """Return the partition of an internal topic in which a part of a record has failed."""
+    """Return the partition of an internal topic in which a part of a record has failed, or None if it is unknown."""
     named = bytes(dict(part.record.headers).get(RESUME_PARTITION_HEADER) or b"")
     if named.isdigit() and len(named) < 10 and int(named) < topic.partitions:
         return int(named)

@@ -66,6 +66,10 @@ async def find_route(cluster: Cluster, group: str, source: str) -> Route:
 
 
 async def _find_direct_route(cluster: Cluster, group: str, source: str) -> Route:
+    """Return the topic through which a record of `source` reaches only this group, or why there is none.
+
+    That is a retry topic of the group, or for a job queue, `source` itself. Renames are not followed here.
+    """
     if not group:
         return Route(group, source, refusal="it names no group")
     if not cluster.caller.sees_group(group):
@@ -126,7 +130,7 @@ class Routes:
 
 
 async def create_rerun_topic(cluster: Cluster, route: Route) -> None:
-    """Create the topic of a route if it is missing, as an app creates its other retry topics."""
+    """Create the retry topic of a route if it is missing, with the partitions and limits for the source's records."""
     if await cluster.find_topic(route.topic) is not None:
         return
     source = await find_topic(cluster, route.source)

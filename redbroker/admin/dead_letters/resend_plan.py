@@ -81,7 +81,11 @@ async def plan_resend(
 
 
 async def _add_step(plan: ResendPlan, cluster: Cluster, planner: ResendPlanner, dead_letter: DeadLetter) -> None:
-    """Count what becomes of a pending dead letter."""
+    """Count in the plan whether a dead letter would be refused, skipped or sent, and collect its warnings.
+
+    A route is the way to only the group that has failed. Siblings are the other dead letters that the same record
+    repairs: once they are taken, the planner does not send them.
+    """
     step = await planner.plan_step(dead_letter)
     if step.refusal:
         plan.refused[step.target] += 1

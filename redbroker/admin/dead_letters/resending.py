@@ -190,9 +190,13 @@ class ResendPlanner:
         return self.is_selected(dead_letter) and not self.is_merged(dead_letter)
 
     async def plan_step(self, dead_letter: DeadLetter) -> ResendStep:
-        """Return where a dead letter is sent, or why it is not."""
+        """Return where a dead letter is sent, or why it is not.
+
+        `obstacle` in the result says why it cannot be sent, and `refusal` why this resend may not write to its topic. A
+        route is the way to only the group that has failed, through a retry topic of that group.
+        """
         selection = self._selection
-        dead_letter = self._siblings.widen(dead_letter)
+        dead_letter = self._siblings.widen_to_whole_record(dead_letter)
         target = dead_letter.target if selection.corrected is None else dead_letter.history.topic
         if obstacle := _find_obstacle(dead_letter, selection):
             return ResendStep(dead_letter, target, obstacle=obstacle)
@@ -311,11 +315,11 @@ class _ResendRun:
     async def send_span(self, starts: dict[int, int], ends: dict[int, int], seconds_max: float) -> None:
         """Read the dead letters between these offsets, and send the selected ones in chunks.
 
-        Stop after sending for `seconds_max`. But always examine at least `CHUNK_SIZE` dead
-        letters, so that even a slow call makes progress.
+        Stop after sending for `seconds_max`, and leave in `next_offsets` of the outcome where to continue. But always
+        examine at least `CHUNK_SIZE` dead letters, so that even a slow call makes progress.
         """
         now_s = asyncio.get_running_loop().time
-        await self._planner.load_siblings(self._sender.topic)
+        await self._planner.load_siblings(self._sender.topic)  # so that a record with several dead letters is sent once
         deadline_s = now_s() + seconds_max
         examined_count = 0
         span = (dict(starts), dict(ends))  # copies, because `read_dead_letters` changes its dicts
@@ -332,15 +336,16 @@ class _ResendRun:
             self._outcome.next_offsets = dict(ends)
         self._outcome.notes |= self._planner.notes
         await self._flush_chunk()
+        # The final job of a set of jobs is sent last, so that it finds the other jobs of its set waiting.
         for final_jobs in split_into_chunks(self._final_jobs, CHUNK_SIZE):
             self.chunk += final_jobs
             await self._flush_chunk()
 
     def _check_selected(self, dead_letter: DeadLetter) -> bool:
-        """Return whether the selection includes a dead letter.
+        """Return whether a dead letter must be sent: it is selected, and no record of this run repairs it already.
 
         This also updates the outcome if the selection names positions: it removes this one from `missing`, and counts
-        the dead letter as skipped if it was sent before.
+        the dead letter as skipped if it was resent or dismissed before.
         """
         selection = self._selection
         position = (dead_letter.partition, dead_letter.record.offset)
@@ -355,7 +360,11 @@ class _ResendRun:
         return False
 
     async def _add_to_chunk(self, dead_letter: DeadLetter) -> None:
-        """Add a dead letter to the chunk, with the corrected value if there is one, or count why it cannot be sent."""
+        """Add a dead letter to the chunk, with the corrected value if there is one, or count why it cannot be sent.
+
+        Its siblings, the other dead letters that the same record repairs, go with it and are not sent themselves. The
+        final job of a set of jobs is held back, for `send_span` to send after all others.
+        """
         step = await self._planner.plan_step(dead_letter)
         add_for_all_groups(self._outcome.for_all_groups, step)
         copy = _prepare_copy(step, self._selection.corrected)
@@ -430,13 +439,17 @@ def _explain_no_route(route: Route, dead_letter: DeadLetter) -> str:
     """Return why a dead letter cannot go to only its group, with the way out. Empty if it can."""
     if not route.refusal:
         return ""
-    if dead_letter.source != dead_letter.history.topic:  # a resend to its origin would not reach that handler
+    was_read_in_other_topic = dead_letter.source != dead_letter.history.topic
+    if was_read_in_other_topic:  # so a resend to its original topic would not reach that handler
         return route.refusal
     return continue_message(route.refusal, f". To reach all groups of {route.source} instead, resend it to the topic")
 
 
 def add_for_all_groups(positions: list[Position], step: ResendStep) -> None:
-    """Add the position of a dead letter if it has no route, but a resend to its topic would reach its group."""
+    """Add the position of a dead letter that cannot be sent to only its group, but would reach it through its topic.
+
+    The user is later offered to resend these `positions` to all groups.
+    """
     dead_letter = step.dead_letter
     lacks_route = step.route is not None and bool(step.route.refusal)
     if lacks_route and dead_letter.source == dead_letter.history.topic and len(positions) < PROPOSED_MAX:
@@ -444,7 +457,11 @@ def add_for_all_groups(positions: list[Position], step: ResendStep) -> None:
 
 
 def _prepare_copy(step: ResendStep, corrected: bytes | None) -> _Copy:
-    """Return the record that a step sends, without its siblings."""
+    """Return the record that a step sends, and where to. The caller adds the other dead letters that it repairs.
+
+    If only a part of the record has failed in a stream application, that part is sent, unless a `corrected` value
+    replaces the whole record. The route is kept only if it leads to a retry topic: a job goes back to its own topic.
+    """
     part = extract_failed_part(step.dead_letter) if corrected is None else step.dead_letter
     record = _build_copy(part, corrected)
     is_rerun = step.route is not None and step.route.topic != step.route.source
@@ -458,7 +475,12 @@ def _prepare_copy(step: ResendStep, corrected: bytes | None) -> _Copy:
 
 
 def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:
-    """Return the record to send. It names its original, unless it is a new record: a corrected one, or a part."""
+    """Return the record to send for a dead letter, with a header that names its original.
+
+    By that header, an inbox recognises an event that it has handled. A `corrected` value makes a new event, so it gets
+    another header, which only a trace reads. An earlier correction, and the failed part of a record in a stream
+    application, are new records too, and stay unchanged.
+    """
     record = dead_letter.record
     history = dead_letter.history
     origin = format_origin(history).encode()
@@ -468,7 +490,8 @@ def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:
     stored_headers = dict(record.headers)
     # A value that was corrected for one group has the origin of the wrong one. It stays a correction of that.
     is_correction = stored_headers.get(CORRECTED_HEADER) == origin
-    if is_correction or stored_headers.get(RESUME_HEADERS[0]):
+    is_failed_part = bool(stored_headers.get(RESUME_HEADERS[0]))
+    if is_correction or is_failed_part:
         return record
     headers = build_resent_headers(record, history.topic, origin)
     return record._replace(headers=headers)
@@ -501,7 +524,10 @@ def _find_obstacle(dead_letter: DeadLetter, selection: Selection) -> str:
 
 
 async def _prepare_target(cluster: Cluster, copy: _Copy) -> str:
-    """Look up the topic of a copy, and create it if it is for reruns. Return why it cannot be used, or ""."""
+    """Look up the topic that a record is about to be sent to. Return why it cannot be used, or "".
+
+    With a route, that is a retry topic of one group, which is created if it is missing.
+    """
     try:
         if copy.route:
             await create_rerun_topic(cluster, copy.route)

@@ -72,6 +72,8 @@ async def _summarize_topic(cluster: OverRedis, topic: Topic) -> WaitingRetries |
         start = find_first_unread_offset(commit, logs[key.partition])
         end = ends[key.partition]
         open_records[key.partition] = await engine.positions.load_open(group_name, key, commit, start, end)
+    # A group can have finished records after its committed offset. So its commit lists the unfinished ones before
+    # `rest_start`. From there on, all are unfinished, and are counted in the log.
     rest_starts = {partition: records.rest_start for partition, records in open_records.items()}
     rest_counts = await count_records_between(cluster, topic, rest_starts, ends)
     unread_count = sum(rest_counts.values()) + sum(records.listed_count for records in open_records.values())

@@ -55,13 +55,15 @@ class Siblings:
         """Warnings about the dead letters that were loaded and taken so far."""
 
     def identify(self, dead_letter: DeadLetter) -> bytes:
-        """Return a hash that is equal for siblings: of the original record, its key and value, and who receives it.
+        """Return a hash that is equal for siblings: dead letters that one resent record repairs together.
 
-        The original of a resent record is the first one. So a record that fails again gets no more copies each time.
+        It covers the original record, its key and value, and the group if only that one receives it. The original of a
+        resent record is the first one. So a record that fails again gets no more copies each time.
         """
         record = dead_letter.record
         history = dead_letter.history
-        if dict(record.headers).get(RESUME_HEADERS[0]):  # a stream can make equal parts of a record, and needs each
+        is_failed_part = bool(dict(record.headers).get(RESUME_HEADERS[0]))
+        if is_failed_part:  # it has no siblings: a stream application can make equal parts of a record, and needs each
             return b"%d:%d" % (dead_letter.partition, record.offset)
         original = read_original_position(record, history.topic) or format_origin(history).encode()
         receiver = f"{dead_letter.source}/{history.group}".encode() if self._only_failed_group else None
@@ -70,7 +72,7 @@ class Siblings:
             digest.update(b"-" if part is None else b"%d:%b" % (len(part), part))
         return digest.digest()
 
-    def widen(self, dead_letter: DeadLetter) -> DeadLetter:
+    def widen_to_whole_record(self, dead_letter: DeadLetter) -> DeadLetter:
         """Return the dead letter of a part as that of its whole record, if that is sent. Else, unchanged."""
         whole = self._find_whole(dead_letter)
         if whole and (self._is_corrected or self.identify(whole) in self._sent_whole):
@@ -87,7 +89,11 @@ class Siblings:
         return dead_letter._replace(record=record._replace(headers=headers))
 
     def take(self, dead_letter: DeadLetter) -> list[Position]:
-        """Return the positions of the siblings of a dead letter, without its own. Later calls return none of them."""
+        """Remove and return the positions of the other dead letters that are repaired when this one is sent.
+
+        These are the dead letters of the same record, and of its failed parts in stream applications. This adds a
+        warning if such an application may repeat results because the record is also sent for another dead letter.
+        """
         own_position = (dead_letter.partition, dead_letter.record.offset)
         digest = self.identify(dead_letter)
         if digest in self._with_results and digest in self._without_results:
@@ -103,9 +109,10 @@ class Siblings:
         included: Collection[Position],
         is_sent: Callable[[DeadLetter], bool],
     ) -> None:
-        """Read the open dead letters of a topic, and the closed ones at the positions `included`.
+        """Read the dead letters of a topic, and group them by their record, so that `take` can find those of one.
 
-        `is_sent` returns whether the resend is to send a dead letter.
+        `closed` has for each partition the offsets that were resent or dismissed. These are left out, except at the
+        positions `included`. `is_sent` returns whether the resend is to send a dead letter.
         """
         starts, ends = await resolve_span(cluster, topic, positions=())
         for partition, start in starts.items():
@@ -125,7 +132,12 @@ class Siblings:
             self.add(dead_letter, is_sent=is_sent(dead_letter))
 
     def add(self, dead_letter: DeadLetter, *, is_sent: bool) -> None:
-        """Compare a dead letter with the others from now on. `is_sent` is whether the resend is to send it."""
+        """Compare a dead letter with the others from now on. `is_sent` is whether the resend is to send it.
+
+        It is filed under the hash of its record, where `take` finds it. If only a part of the record has failed in a
+        stream application, it is also filed under the hash of the whole record. `_with_results` gets the records from
+        which such an application may have made results already: those with a failed part, or with `KEPT_HEADER`.
+        """
         position = (dead_letter.partition, dead_letter.record.offset)
         digest = self.identify(dead_letter)
         self._positions[digest].append(position)

@@ -32,16 +32,20 @@ class UnreadTopics:
         return self._reasons[topic, is_part]
 
     async def _find_reason(self, topic: str, *, is_part: bool) -> str:
-        if await self._check_missing(topic):
+        """Return why a record that is resent to a topic would never be processed, or an empty string.
+
+        With `is_part`, the topic is an internal one of a stream application, in which a part of a record has failed.
+        """
+        if await self._is_known_to_be_missing(topic):
             return f"there is no topic {topic}"
-        if is_part and await self._check_unread(topic):
+        if is_part and await self._has_left_topology(topic):
             return (
                 f"its failed part is for {topic}, which is not in the topology any more. Fix: send the whole record"
                 " with `redbroker dlq resend --value`, so that its other parts come twice, or dismiss it"
             )
         return ""
 
-    async def _check_missing(self, topic: str) -> bool:
+    async def _is_known_to_be_missing(self, topic: str) -> bool:
         if not self._cluster.caller.sees_topic(topic):
             return False
         try:
@@ -51,7 +55,8 @@ class UnreadTopics:
                 raise
             return False
 
-    async def _check_unread(self, topic: str) -> bool:
+    async def _has_left_topology(self, topic: str) -> bool:
+        """Return whether a topic belongs to stream applications, but none of their operations uses it any more."""
         try:
             readers = await self._cluster.load_report(catalog.TOPIC_APPLICATIONS, topic)
         except KafkaError as error:

@@ -102,6 +102,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
                 raise error
 
     async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
+        """Delete groups, each with its own request: on Apache Kafka, they can have different coordinators."""
         errors = {}
         for name in dict.fromkeys(names):
             response = await self._change_group("delete_groups", name, groups_names=[name])

@@ -33,6 +33,8 @@ async def rename_group(
     deadline_s = asyncio.get_running_loop().time() + seconds_max
     moved_count = 0
     await cluster.load_report(catalog.ALL_GROUPS_RENAMES)  # a worker that cannot store the rename refuses here
+    # Each offset is copied with its metadata: the events that the group has skipped, and the later records that it has
+    # finished. The latter fit only if the offset is still that of the plan.
     ledgers = await load_skipped_metadata(cluster, plan.old, plan.offsets)
     noted_positions = await load_noted_positions(cluster, plan.old)
     positions = {}
@@ -45,7 +47,8 @@ async def rename_group(
 
     async with cluster.caller.audit_block("rename group", group=plan.old, to=plan.new):
         # The offsets come first: if the service starts after an interrupted rename, it must not begin at the start.
-        if plan.offsets:
+        if plan.offsets:  # it has none if only the retries are moved
+            # None as the planned offset means that the new group must have no other commit in that partition.
             await store_positions(cluster, plan.new, positions, planned=dict.fromkeys(positions), ledgers=ledgers)
             await cluster.store_rename(plan.old, plan.new)
         for move in plan.moves:

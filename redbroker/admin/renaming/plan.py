@@ -107,7 +107,11 @@ async def _require_unused(
     own_offsets: Mapping[TopicPartition, int],
     copied: Mapping[TopicPartition, int],
 ) -> None:
-    """Raise if the new group has members, or progress of its own. What an interrupted rename has left is accepted."""
+    """Raise if the new group `name` has members, progress of its own, or retry topics with an earlier group's records.
+
+    `own_offsets` are its present offsets, and `copied` those that it is to get from the group `old`. What an
+    interrupted rename has left is accepted.
+    """
     differs = any(own_offsets.get(partition, offset) != offset for partition, offset in copied.items())
     if differs or (
         own_offsets and not await _is_left_by_rename(cluster, old, name, own_offsets.keys() - copied.keys())

@@ -94,6 +94,11 @@ class RetryMover:
             )
 
     async def _move_records(self, deadline_s: float) -> int:
+        """Copy the old group's unfinished retries to the new group's topic, commit them as read, and count them.
+
+        Those that an interrupted run has copied are not appended again. Raises `MoveLaterError` if an open transaction
+        has kept some from being read.
+        """
         starts, ends = await load_unread_span(self._cluster, self._topic, await load_offsets(self._cluster, self._old))
         self._noted_positions = await load_noted_positions(self._cluster, self._old)
         copied_positions = await self._find_copied_positions(starts)
@@ -114,7 +119,10 @@ class RetryMover:
         return moved_count
 
     async def _find_copied_positions(self, starts: Mapping[int, int]) -> set[tuple[int, int]]:
-        """Return the (partition, offset) from `starts` on that have a copy already. That is at most one chunk."""
+        """Return the (partition, offset) of the retries from `starts` on that an interrupted run has copied already.
+
+        Each copy in the new group's topic names its old position in a header. The result is at most one chunk.
+        """
         prefix = f"{self._topic.id.hex}/".encode()
         reader = Reader(self._cluster, self._target, *await load_unread_span(self._cluster, self._target, offsets={}))
         positions = set()
@@ -148,7 +156,7 @@ class RetryMover:
             if isinstance(result, BaseException):
                 raise result
         if own_records:
-            # Without the mark, a trace would take a moved retry for one that the old group has handled.
+            # Unless it is stored as resent, a trace would take a moved retry for one that the old group has handled.
             await self._closer.mark_resent([(partition, record.offset) for partition, record in own_records])
         await self._commit({partition: record.offset + 1 for partition, record in chunk})
         return len(own_records)
@@ -175,6 +183,7 @@ class RetryMover:
         )
 
     async def _commit(self, offsets: Mapping[int, int]) -> None:
+        """Commit these offsets for the old group. What it has finished after them stays stored as finished."""
         positions = {}
         for partition, offset in offsets.items():
             key = TopicPartition(self._topic.name, partition)

@@ -54,7 +54,11 @@ async def _count_open(
     offsets: Mapping[TopicPartition, int],
     noted_positions: Mapping[TopicPartition, GroupPosition],
 ) -> int:
-    """Count the records after these offsets that are not done."""
+    """Count the records of a topic that a group with these committed offsets has not finished.
+
+    `noted_positions` has the partitions in which it has finished some records after its offset. There, the unfinished
+    ones before `rest_start` are listed, and only the rest is counted in the log.
+    """
     topic = await find_topic(cluster, topic_name)
     starts, ends = await load_unread_span(cluster, topic, offsets)
     listed_count = 0
@@ -104,6 +108,7 @@ async def plan_moves(
             await cluster.require_permission(Permission.WRITE_TOPIC, name)  # the lease on the old topic needs it, too
         if target not in cluster.get_topics():
             await require_creatable(cluster, [target])
+        # Retries that the group has finished after its committed offset are not moved, so they do not count.
         if noted_positions := await load_noted_positions(cluster, old):
             record_count = await _count_open(cluster, retry_topic.name, old_offsets, noted_positions)
         moves.append(RetryMove(retry_topic.name, target, record_count))

@@ -86,11 +86,14 @@ async def take_over_group(engine: Engine, succession: Succession) -> int:
 
     Raises NON_EMPTY_GROUP while the old name reads the topic, UNSTABLE_OFFSET_COMMIT while it has an open transaction,
     and INVALID_REQUEST if its work cannot be taken over.
+
+    To reserve it, this process puts a placeholder into the old group: a member that holds all partitions of the topic,
+    so that a process with the old name gets none. `NOT_RESERVED` means that none is needed, or no longer.
     """
     if not await _needs_reservation(engine, succession):
         await _remove_placeholder(engine, succession)
         return NOT_RESERVED
-    event = await _build_event(engine, succession)
+    event = await _build_reservation(engine, succession)
     try:
         epoch: int = await engine.groups.handle(succession.old, event)
     except KafkaError as error:
@@ -113,28 +116,35 @@ async def release_group(engine: Engine, succession: Succession) -> None:
         if not await _has_open_transaction(engine, succession.new, succession.topic):
             break
         await asyncio.sleep(STABLE_POLL_S)
-    await take_over_group(engine, succession)
+    await take_over_group(engine, succession)  # this also copies the offsets of the new name to the old one
     await _remove_placeholder(engine, succession)
 
 
 async def _needs_reservation(engine: Engine, succession: Succession) -> bool:
-    """Return whether the old name has work to take over, or may still come back. Raises if it is no former name."""
+    """Return whether this process must keep the group's old name from reading the topic. Raises if `formerly` is wrong.
+
+    That is so until the rename is stored, and then for `RESERVED_MS`, or while members of the old name want the topic.
+    """
     old, new, topic = succession.old, succession.new, succession.topic
     group = await engine.groups.get(old)
     if group is None:
         return False
-    if succession.member_id not in group.members:
+    is_reserved_already = succession.member_id in group.members
+    if not is_reserved_already:
         await _require_consumer_group(engine, old, group)
-    link = await engine.renames.find_link(old, topic)
+    link = await engine.renames.find_link(old, topic)  # the stored rename of `old` in this topic
     if link is None:
-        return await _check_service(engine, succession, group)
+        return await _may_be_of_own_service(engine, succession, group)
     if link.new == new:
         if link.since_ms is None:  # `redbroker group rename` has done it
             return False
         return time.time() * 1000 < link.since_ms + RESERVED_MS or _has_readers(group, topic)
+    # The old name was renamed to another group than this one.
     newest_name = find_new_name(await engine.renames.load(), old, topic)
-    if newest_name in (None, new):  # that group was deleted, or has become this one
-        return newest_name is None
+    if newest_name is None:  # that group was deleted, so this one takes over
+        return True
+    if newest_name == new:  # that group has become this one
+        return False
     raise KafkaError(
         ErrorCode.INVALID_REQUEST,
         f"formerly = {old!r} is wrong: another group continues its work in {topic} already. Fix: name that group, which"
@@ -142,7 +152,7 @@ async def _needs_reservation(engine: Engine, succession: Succession) -> bool:
     )
 
 
-async def _check_service(engine: Engine, succession: Succession, group: Group) -> bool:
+async def _may_be_of_own_service(engine: Engine, succession: Succession, group: Group) -> bool:
     """Return whether the old group may be of this service. Raises if it is another's, and has work in the topic."""
     old, topic = succession.old, succession.topic
     services = _find_services(group, topic)
@@ -188,7 +198,11 @@ async def _require_consumer_group(engine: Engine, name: str, group: Group) -> No
         )
 
 
-async def _build_event(engine: Engine, succession: Succession) -> Reserve:
+async def _build_reservation(engine: Engine, succession: Succession) -> Reserve:
+    """Return the event that lets this process hold the partitions of the topic and its retry topics in the old group.
+
+    It adds or renews a placeholder member there, so that a process with the old name gets none of them.
+    """
     await engine.topics.reload()
     retry_pattern = re.compile(build_retry_pattern(succession.topic, succession.old))
     topics = [
@@ -216,7 +230,12 @@ async def _has_open_transaction(engine: Engine, group: str, topic: str) -> bool:
 
 
 async def _align_offsets(engine: Engine, succession: Succession) -> None:
-    """Carry out the steps 2 to 4. Repeat them if another process changes an offset meanwhile."""
+    """Give the new group the commits in which the old one is ahead, store the rename, and copy all commits back.
+
+    After a rollback, the old name continues at those copies. Their metadata begins with `FOLLOWS`, so that they never
+    count as its own progress. A commit can name a journal, a separate list of its finished records, which is copied
+    first. All this is repeated if another process changes an offset meanwhile.
+    """
     old, new, topic = succession.old, succession.new, succession.topic
     for _ in range(COPY_ATTEMPTS):
         old_offsets = await _load_offsets(engine, old, topic)
@@ -229,7 +248,7 @@ async def _align_offsets(engine: Engine, succession: Succession) -> None:
         if ahead:
             if await _copy_journals(engine, ahead, source=old, target=new):
                 await _store_commits(engine, new, ahead, new_offsets)
-            continue
+            continue  # load them again, whether or not they were stored
         if not await is_stored(engine, succession):
             await engine.renames.store_link(old, new, topic, since_ms=int(time.time() * 1000))
         copies = []
@@ -246,7 +265,10 @@ async def _align_offsets(engine: Engine, succession: Succession) -> None:
 
 
 def _is_ahead(partition: TopicPartition, old: _Offsets, new: _Offsets) -> bool:
-    """Return whether the old name has handled records of a partition that the new one would handle again."""
+    """Return whether the old name has handled records of a partition that the new one would handle again.
+
+    `copied` has the partitions whose commit a rename has copied from another group, and so is no progress of its own.
+    """
     if partition not in new.commits:
         return True
     if partition in old.copied:
@@ -255,18 +277,22 @@ def _is_ahead(partition: TopicPartition, old: _Offsets, new: _Offsets) -> bool:
     new_commit = new.commits[partition]
     if old_commit.offset != new_commit.offset:
         return old_commit.offset > new_commit.offset
-    # A waiting record holds the offset, so only the notes show progress.
+    # A waiting record holds the offset. So compare what the metadata says about finished records after it.
     old_end = find_done_end(old_commit.offset, old_commit.metadata)
     new_end = find_done_end(new_commit.offset, new_commit.metadata)
-    if old_end == old_commit.offset or copy_done(old_commit.metadata) == copy_done(new_commit.metadata):
+    has_nothing_after_offset = old_end == old_commit.offset
+    if has_nothing_after_offset or copy_done(old_commit.metadata) == copy_done(new_commit.metadata):
         return False
     return partition in new.copied or old_end > new_end
 
 
 async def _copy_journals(engine: Engine, commits: list[Commit], *, source: str, target: str) -> bool:
-    """Give `target` the journals that these commits of `source` name. Return False if one has just been replaced.
+    """Give the group `target` the journals that these commits of the group `source` name.
 
-    A copy keeps its name. So equal positions have equal metadata, and the next copy adds only the new entries.
+    A journal lists the finished records after a committed offset, if they do not fit in its metadata. A copy keeps its
+    name. So equal positions have equal metadata, and the next copy adds only the new entries.
+
+    Return False if one has just been replaced, or an entry is rejected. The caller then loads the commits again.
     """
     for commit in commits:
         pointer = parse_pointer(commit.offset, commit.metadata)
@@ -276,7 +302,8 @@ async def _copy_journals(engine: Engine, commits: list[Commit], *, source: str, 
         entries = await engine.done_journals.load(source, partition, pointer.name, pointer.entry_count)
         if len(entries) < pointer.entry_count:
             stored_commits = await engine.offsets.fetch(source, [partition])
-            if pointer.name not in stored_commits[partition].metadata:  # otherwise the entries are lost
+            was_replaced = pointer.name not in stored_commits[partition].metadata
+            if was_replaced:  # otherwise the missing entries are lost, and what is left is copied
                 return False
         copied_entries = await engine.done_journals.load(target, partition, pointer.name, pointer.entry_count)
         for index in range(len(copied_entries), len(entries)):
@@ -286,6 +313,11 @@ async def _copy_journals(engine: Engine, commits: list[Commit], *, source: str, 
 
 
 async def _load_offsets(engine: Engine, group: str, topic: str) -> _Offsets:
+    """Load the commits of a group in one topic, in the form in which a rename gives them to its other name.
+
+    Their metadata keeps only the finished records after the offset, and the skipped events (the ledger). `entries` gets
+    the stored bytes, for compare and set. `copied` gets the partitions whose commit is itself such a copy.
+    """
     stored = {parse_partition_field(entry.field): entry for entry in await engine.offsets.load_entries(group)}
     ledgers = read_ledgers({partition: entry.committed for partition, entry in stored.items()})
     offsets = _Offsets(commits={}, copied=set(), entries={})

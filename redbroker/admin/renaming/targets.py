@@ -35,7 +35,8 @@ async def choose_target(cluster: Cluster, retry_topic: RetryTopic, old: str, new
         )
     names = report["topics"]
     group_first_name = format_group_retry_topic(source, new, retry_topic.attempt)
-    # The ACLs for the new name may be added later. The old name shows that the service needs its own prefix.
+    # A retry topic can begin with the topic, or with the group, for a service whose ACLs allow only its own prefix.
+    # The ACLs for the new name may be added later. So the old group's topics show which form the service needs.
     if group_first_name in names and _has_group_first_topic(source, old, cluster.get_topics()):
         return group_first_name
     # The choice does not depend on the caller, so that a repeated rename finds the copies of an interrupted one.

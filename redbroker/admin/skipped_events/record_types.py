@@ -28,7 +28,11 @@ class RecordTypes:
         self._schema_names: TypeNameReader | None = None
 
     async def find_range(self, ranges: Iterable[SkippedRange], record: Record) -> SkippedRange | None:
-        """Return the range of its partition that has a record, or None. Raises `UnknownTypeError`."""
+        """Return the range of skipped events that a record belongs to, or None. Raises `UnknownTypeError`.
+
+        `ranges` are those of its partition. Each stands for the records of one type between two offsets, and `found_by`
+        says how to read that type from a record. With `BY_OFFSET`, all records between the offsets belong to it.
+        """
         type_names: dict[str, str | None] = {}
         for skipped in ranges:
             if not skipped.start <= record.offset < skipped.end:
@@ -42,9 +46,14 @@ class RecordTypes:
         return None
 
     async def read_name(self, record: Record, found_by: str) -> str | None:
-        """Return the stored name of a record's type, or None if it names none."""
+        """Return the stored name of a record's type, or None if it names none.
+
+        `found_by` is `BY_SCHEMA`, or the names of the JSON fields that can have the type. A tombstone has the type
+        `NO_VALUE`.
+        """
         if record.value is None:
             return NO_VALUE
+        # The id of a schema is before the value, or in a header. From here on, it is always before the value.
         data = prepend_header_id(bytes(record.value), record.headers, "value") or b""
         if found_by == BY_SCHEMA:
             name = await self._read_schema_name(data)

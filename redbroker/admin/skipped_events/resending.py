@@ -91,6 +91,10 @@ async def plan_resend(cluster: Cluster, group: str, types: Collection[str], topi
 
     Without `types`, the unexpected ones are selected. Without `topics`, all are. Raises `UsageError` if the events
     cannot reach the group, and `KafkaError` if the group or a topic does not exist, or a permission is missing.
+
+    A group skips the events for whose type it has no handler. Its commits list them (in a ledger) as ranges of offsets,
+    each for one type. A type is unexpected unless the topic declares it. The events are sent as copies, through a retry
+    topic that only this group reads: its route.
     """
     for name in topics:
         await find_topic(cluster, name)  # or a typo would look as if nothing was skipped
@@ -128,7 +132,7 @@ async def plan_resend(cluster: Cluster, group: str, types: Collection[str], topi
     waiting_counts = Counter[str]()
     for route in routes.values():
         ranges = [skipped for part in plan.partitions if part.route is route for skipped in part.ranges]
-        waiting_counts += await _pass_waiting_copies(cluster, route, ranges, offsets)
+        waiting_counts += await _exclude_already_sent(cluster, route, ranges, offsets)
     record_types = RecordTypes(cluster.settings, cluster.extensions)
     for part in plan.partitions:
         await _count_events(cluster, record_types, plan, part, waiting_counts)
@@ -136,20 +140,25 @@ async def plan_resend(cluster: Cluster, group: str, types: Collection[str], topi
 
 
 async def _require_route(cluster: Cluster, group: str, topic_name: str) -> Route:
+    """Return the retry topic through which events of a topic reach only this group. Raises `UsageError` without one."""
     await cluster.require_readable(topic_name)
     route = await find_route(cluster, group, topic_name)
     if route.refusal:
         reason = continue_message(route.refusal, ".")
         raise UsageError(f"The skipped events of {topic_name} cannot be sent to the group: {reason}")
-    if route.group != group:
+    if route.group != group:  # it was renamed
         raise UsageError(f"{route.note} Fix: {format_resend_command(route.group)}")
     return route
 
 
-async def _pass_waiting_copies(
+async def _exclude_already_sent(
     cluster: Cluster, route: Route, ranges: Sequence[SkippedRange], offsets: Mapping[TopicPartition, int]
 ) -> Counter[str]:
-    """Move the start of each range past the copies that wait for the group, and return their number by its id."""
+    """Shorten each range of skipped events by those that an earlier run has sent. Return their number by range id.
+
+    Their copies wait unread in the group's retry topic. The header (ticket) of each names its range, and says where
+    that begins afterwards. A duplicate, or a copy after a gap, does not count, because the group would not take it.
+    """
     waiting_counts = Counter[str]()
     topic = await cluster.find_topic(route.topic)
     if topic is None or not cluster.is_readable(topic.name):
@@ -171,7 +180,11 @@ async def _pass_waiting_copies(
 async def _count_events(
     cluster: Cluster, record_types: RecordTypes, plan: ResendPlan, part: PartitionPlan, waiting_counts: Counter[str]
 ) -> None:
-    """Read the ranges of a partition, and fill in its `last_offsets` and the `counts` of the plan."""
+    """Read the ranges of skipped events in a partition, and add to the plan's `counts` what can be sent or is deleted.
+
+    This also fills in `part.last_offsets`, by which the resend recognises the last event of each range.
+    `waiting_counts` has by range id the events that an earlier run has sent.
+    """
     topic = await find_topic(cluster, part.route.source)
     found_counts = Counter[str]()
     async for events in _read_events(cluster, record_types, topic, part):
@@ -196,7 +209,11 @@ async def _count_events(
 async def _read_events(
     cluster: Cluster, record_types: RecordTypes, topic: Topic, part: PartitionPlan
 ) -> AsyncIterator[list[tuple[SkippedRange, Record]]]:
-    """Yield the events in the ranges of a partition, in their order and in chunks, each with its range."""
+    """Yield the skipped events of a partition, in their order and in chunks, each with its range.
+
+    A range stands for the records of one type between two offsets. So ranges can overlap, and have other records
+    between their events. Each offset is read only once.
+    """
     next_offset = 0
     for span in sorted(part.ranges, key=lambda skipped: skipped.start):  # nothing between the ranges is read
         reader = Reader(cluster, topic, {part.partition: max(next_offset, span.start)}, {part.partition: span.end})
@@ -226,7 +243,12 @@ async def resend(cluster: Cluster, producer: Producer | PortProducer, plan: Rese
 async def _resend_partition(
     cluster: Cluster, producer: Producer | PortProducer, record_types: RecordTypes, part: PartitionPlan
 ) -> int:
-    """Append a copy of each event of a partition, all to one partition of the route's topic. Return their number."""
+    """Append a copy of each skipped event of a partition to the group's retry topic. Return their number.
+
+    All go to one partition, to keep their order. Each has a header (ticket) with the part of its range that it covers:
+    from the end of the previous copy to after this event, or for the last one, to the end of the range. By that, the
+    group takes each event only once, and in order.
+    """
     await create_rerun_topic(cluster, part.route)
     source = await find_topic(cluster, part.route.source)
     target = await find_topic(cluster, part.route.topic)
@@ -273,7 +295,11 @@ async def wait_until_read(cluster: Cluster, plan: ResendPlan, within_s: float) -
 
 
 async def count_still_skipped(cluster: Cluster, plan: ResendPlan) -> Counter[str]:
-    """Return by type how many events of a plan the group has not taken, of the ranges that still have records."""
+    """Return by type how many events a group has skipped again after a resend, for example for lack of a handler.
+
+    A range of skipped events shrinks from its start as the group takes them. So what is left of a planned range counts,
+    unless all its events were deleted, and nothing was sent.
+    """
     planned = {skipped.id: skipped for part in plan.partitions for skipped in part.ranges}
     stored_ids = {range_id for part in plan.partitions for range_id in part.last_offsets}
     counts = Counter[str]()
@@ -282,7 +308,8 @@ async def count_still_skipped(cluster: Cluster, plan: ResendPlan) -> Counter[str
             earlier = planned.get(skipped.id)
             if earlier is None:
                 continue
-            was_sent = skipped.id in stored_ids or skipped.start < earlier.start
+            was_sent_by_earlier_run = skipped.start < earlier.start  # the plan begins after the copies that waited
+            was_sent = skipped.id in stored_ids or was_sent_by_earlier_run
             if was_sent and skipped.start < earlier.end:
                 counts[skipped.type] += skipped.count
     return counts
