@@ -63,13 +63,13 @@ class Blocking:
         if portal is None:
             return
         OPEN_CLIENTS.discard(self)
-        if self.cancels_calls:
+        if self.cancels_calls:  # those that other threads are blocked in
             for call in tuple(self._calls):
                 call.cancel()
         error_type = None if error is None else type(error)
         close_client = functools.partial(self._client.__aexit__, error_type, error, None)
         try:
-            if self._finishes_close:
+            if self._finishes_close:  # unlike `run_call`, this does not cancel the close at a Ctrl-C
                 portal.start_task_soon(close_client).result()
             else:
                 run_call(portal.create_call(close_client))
@@ -145,7 +145,10 @@ def close_all() -> None:
 
 @after_fork
 def _after_fork() -> None:
-    """Reset all clients in the child process, which does not have the event loop's thread."""
+    """Reset all clients in the child process, which does not have the event loop's thread.
+
+    The parent's loop and clients stay referenced, because deleting one would wait for that thread.
+    """
     global LOOP
     KEPT_FROM_PARENT.append(LOOP)
     LOOP = SharedLoop()

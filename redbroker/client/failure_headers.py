@@ -72,6 +72,8 @@ def parse_history(record: ConsumerRecord) -> History:
         topic, *numbers = origin.split("/")
         if len(numbers) == 3 and all(word.isascii() and word.isdigit() for word in numbers):
             partition, offset, timestamp_ms = (_parse_number(word.encode()) for word in numbers)
+            # A rerun is a record that a user has sent to the group again. Without a cause, it has not failed since, so
+            # the attempt in its header does not count.
             is_new_rerun = RERUN_HEADER in headers and HEADER_PREFIX + "cause" not in headers
             return History(
                 attempts=0 if is_new_rerun else attempts,

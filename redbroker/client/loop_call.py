@@ -72,10 +72,12 @@ class LoopCall[T]:
             task.add_done_callback(self._end_unbegun)
 
     async def _run(self) -> None:
+        """Run the work in the event loop, keep its result or error for `take_result`, and wake the calling thread."""
         self.has_begun = True
         self._task = asyncio.current_task(self._loop)
         assert self._task is not None
-        self._task.remove_done_callback(self._end_unbegun)  # it would need another iteration of the event loop
+        # That callback ends a call whose task never begins. From here, `finally` does so, one loop iteration sooner.
+        self._task.remove_done_callback(self._end_unbegun)
         try:
             if self.is_cancelled:
                 raise CancelledError

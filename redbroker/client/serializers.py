@@ -206,6 +206,7 @@ def _select_problem(error: ValidationError) -> Any:
         # The mismatch of an outer class counts before that of an inner one.
         doubts = [(-depth, mismatches[path[:depth]]) for depth in range(len(path)) if path[:depth] in mismatches]
         is_mismatch = bool(doubts) and problem["type"] == "literal_error"
+        # The lowest rank wins. Within a class that is ruled out, the wrong `Literal` is the problem to show.
         return doubts, not is_mismatch
 
     return min(problems, key=rank)

@@ -89,6 +89,7 @@ class Backlog:
         return format_record_position(record.topic, record.partition, record.offset)
 
     def _decode_record(self, record: ConsumerRecord) -> None:
+        """Decode a record. Keep it if it fails, or as the example of its type and JSON keys, to find lost fields."""
         self.decoded_count += 1
         try:
             event_type = self.decoder(record)
@@ -200,6 +201,7 @@ async def load_positions(cluster: Cluster, group: str) -> Positions:
     if report is None:
         return {}
     positions = {TopicPartition(topic, number): GroupPosition(offset) for topic, number, offset in report["offsets"]}
+    # The commits of a consumer group also list the records that it has finished after its offset.
     if not report["share"]:
         positions.update(await load_noted_positions(cluster, group))
     return positions
@@ -208,7 +210,7 @@ async def load_positions(cluster: Cluster, group: str) -> Positions:
 async def read_unhandled(
     cluster: Cluster, name: str, positions: Positions, backlog: Backlog, first_position: Position = START
 ) -> AsyncIterator[list[ConsumerRecord]]:
-    """Yield the records of a topic that are not done, until its present end or until `backlog` is cut.
+    """Yield the records of a topic that a group has not done, until its end or the record limit of `backlog`.
 
     A partition without a position is read from `first_position`. A topic that does not exist has no records.
     """

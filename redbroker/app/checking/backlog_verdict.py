@@ -26,7 +26,11 @@ ORDER = "Accept their form, too, or deploy when they are handled."
 
 
 def judge_backlog(backlog: Backlog, parties: TopicParties | None) -> Result:
-    """Return the result for a backlog. `parties` is None if the cluster has no declarations."""
+    """Return the result for a backlog. `parties` is None if the cluster has no declarations.
+
+    It breaks if a record cannot be decoded, or loses a field. Otherwise it is unknown if some records were not read. A
+    break also gets advice on the order of deploys.
+    """
     first_records: dict[str, ConsumerRecord] = {}
     for record, error in backlog.undecodable:
         first_records.setdefault(error, record)
@@ -63,7 +67,11 @@ def judge_backlog(backlog: Backlog, parties: TopicParties | None) -> Result:
 
 
 def _find_lost_fields(backlog: Backlog, old_readers: Sequence[Party], new_readers: Sequence[Party]) -> list[Finding]:
-    """Return the fields that take a default, though the deployed version may find their value in a waiting record."""
+    """Return the fields that take a default, though the deployed version may find their value in a waiting record.
+
+    `old_readers` are the deployed versions of the group, and `new_readers` the one that is checked. Such a record
+    decodes without an error, so a renamed field would lose its value silently.
+    """
     findings: dict[str, Finding] = {}
     for record in backlog.samples.values():
         value = parse_object(record)
@@ -79,7 +87,11 @@ def _find_lost_fields(backlog: Backlog, old_readers: Sequence[Party], new_reader
 
 
 def _explain_defaults(node: Node, old_classes: Sequence[Node], value: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the name of each field that a value lacks, and may have under another name. With it, yield what it has."""
+    """Yield each field of the class `node` that takes its default, though `value` may have it under another key.
+
+    Each item is the name of the field, and words for what the value has instead. `old_classes` are those with which the
+    deployed version reads the value.
+    """
     # Without tags, a value selects all classes of a union. The fields of the others are not this one's to lose.
     predecessors = [old_class for old_class in old_classes if old_class.name == node.name] or old_classes
     old_fields = [field for old_class in predecessors for field in old_class.fields]

@@ -15,7 +15,10 @@ class ChangedFields(NamedTuple):
 
 
 def find_changed_fields(old: Sequence[Party], new: Party, stand_in: Party | None = None) -> ChangedFields:
-    """Compare two versions. For a class that `old` does not show, `stand_in` counts as the old version."""
+    """Return the fields that `new` has removed and added, compared with the deployed versions `old`.
+
+    For a class that `old` does not declare, `stand_in` counts as the old version: a sender that still has the old form.
+    """
     old_paths = _list_paths(old)
     old_classes = _list_classes(old)
     if stand_in is not None:

@@ -32,7 +32,11 @@ HIDDEN_GROUPS = "this login may describe only some groups, so others may read th
 
 
 async def check_app(declared: Declarations, service: str, settings: Settings, records_max: int) -> list[Result]:
-    """Return the results for all topics and queues of an app. Raises KafkaError if the cluster cannot be asked."""
+    """Return the results for all topics and queues of an app. Raises KafkaError if the cluster cannot be asked.
+
+    It compares the app's types with those that deployed services have stored. It also decodes the records that wait,
+    and the newest ones that match no stored type. A topic without another known user gets a result that says so.
+    """
     connection = Connection(settings, client_id=declared.config.client_id)
     connection.api = "command"  # so it does not publish its settings, as the process of a service does
     connection.logs_risks = False
@@ -56,7 +60,10 @@ async def check_app(declared: Declarations, service: str, settings: Settings, re
 async def _compare_types(
     cluster: Cluster, declared: Declarations, service: str
 ) -> tuple[list[Result], dict[str, TopicParties]]:
-    """Return the results of all pairs, and the parties of each topic that the report has."""
+    """Compare the app's types with those that deployed services have stored in the cluster, topic by topic.
+
+    Return a result for each pair of a sender and a reader, and the senders and readers of each topic that was compared.
+    """
     declarations = list(iterate_declarations(declared))
     topics = sorted({declaration.topic for declaration in declarations})
     report = await _load_declarations(cluster, topics)
@@ -64,7 +71,7 @@ async def _compare_types(
     parties_by_topic = {}
     for topic in topics:
         is_read = any(declaration.topic == topic and declaration.group for declaration in declarations)
-        if isinstance(report, str):
+        if isinstance(report, str):  # it is the reason why the stored types cannot be loaded
             results.append(_build_unknown(topic, report, is_read=is_read))
             continue
         if topic not in report["topics"]:
@@ -120,6 +127,7 @@ def _build_unknown(topic: str, reason: str, *, is_read: bool) -> Result:
 
 
 async def _decode_backlogs(cluster: Cluster, declared: Declarations, records_max: int) -> list[Backlog]:
+    """Decode what waits for each subscription, each queue with functions, and each declared source of streams."""
     backlogs = []
     for subscription in declared.subscriptions:
         backlog = await decode_group_backlog(cluster, declared, subscription, records_max)

@@ -36,16 +36,17 @@ def advise_reader(
     *,
     mutual_senders: Sequence[Party],
 ) -> Advice:
-    """Return the advice for this app as the reader, for all senders with these findings.
+    """Return how to deploy this app, which cannot read what `senders` send. They all have these `findings`.
 
     `old_readers` are the deployed versions of its group. `mutual_senders` also read what this app sends.
     """
     changes = find_changed_fields(old_readers, reader, stand_in=senders[0])
     both_forms = _describe_both_forms(changes, reader)
     new_fields = _name_new_required(findings, changes)
+    # `new_fields` names the missing fields only if a default for them is the whole fix. Otherwise it is empty.
     if mutual_senders and new_fields:
         return Advice(f"Give {new_fields} a default. You can remove that once all records are sent with a value.")
-    if mutual_senders:
+    if mutual_senders:  # each side reads the other, so neither can simply go first
         advice = _advise_mutual(mutual_senders, both_forms)
         first_step, last_step = advice.steps
         if other_senders := [sender for sender in senders if sender not in mutual_senders]:

@@ -53,7 +53,7 @@ def rejects_values(senders: Sequence[Party], readers: Sequence[Party]) -> bool:
 
 
 def doubt_values(findings: Sequence[Finding], sender: Party, condition: str) -> list[Finding]:
-    """Return the findings, with those as unknown that the sender's code can avoid without a change of its type.
+    """Return the findings, with a break turned into "unknown" if the sender's code need not send the value behind it.
 
     This is for a type that only gets wider or narrower, and that both sides send and read. One declaration then stands
     for both roles, so no order of deploys would pass the check.
@@ -80,11 +80,16 @@ def select_matching(declaration: Declaration, parties: Sequence[Party]) -> list[
 
 
 def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterator[Finding]:
-    """Yield the findings for one type of event or job function: from each type of the reader that gets its records."""
+    """Yield the findings for one type of event or job function: from each type of the reader that gets its records.
+
+    `history` has the deployed versions that this app replaces. They show whether a field with a default has been sent
+    so far, and whether the two sides read each other (`is_mutual`). Then a job function or an optional argument that
+    the reader lacks is only "unknown".
+    """
     if not sent.tags and any(read.tags for read in reader.types):
         yield Finding(sent.name, "unknown", UNTAGGED)
         return
-    # A version that has a function can always call it. Otherwise no order of deploys could ever remove one.
+    # A version that has a job function counts as its sender. If that were a break, no deploy could ever remove one.
     may_be_unused = history.is_mutual and reader.has_functions
     read_types = select_matching(sent, [reader])
     if not read_types and may_be_unused:
@@ -112,7 +117,11 @@ def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterato
 
 
 def _compare_with_sample(sent: Declaration, read: Declaration, sample: Sample, earlier: list[Shape]) -> list[Finding]:
-    """Compare two types. Besides the `earlier` declarations, the newest records show what the reader has got."""
+    """Compare two types, and judge each field that the sender lacks and the reader has a default for.
+
+    That is a break only if the field has been sent so far, as the `earlier` types of the sender or the newest records
+    in `sample` show. If the sample has no record of this type, and `gap` says why it is incomplete, that stays unknown.
+    """
     written = get_shape(sent)
     contents = [record.get_content(sent) for record in sample.records if record.is_of(sent)]
     if contents:
@@ -127,18 +136,21 @@ def _compare_with_sample(sent: Declaration, read: Declaration, sample: Sample, e
 
 
 def _drop_removed_options(written: Shape, read: Shape) -> tuple[Shape, list[str]]:
-    """Return the arguments without those that are optional and that the reader lacks, and the names of these."""
+    """Return a job's `written` arguments without the optional ones that the reader rejects, and their names."""
     root, *other_nodes = written.nodes
     read_names = {field.name for field in read.nodes[0].fields}
     removed = [field for field in root.fields if not field.required and field.name not in read_names]
-    if read.nodes[0].extra != "forbid":
+    if read.nodes[0].extra != "forbid":  # it accepts any keyword
         return written, []
     root = replace(root, fields=tuple(field for field in root.fields if field not in removed))
     return Shape((root, *other_nodes)), [field.name for field in removed]
 
 
 def _find_renamed_defaults(written: Shape, old_read: Shape, read: Shape) -> list[Finding]:
-    """Return the new fields of a reader that take their default, if it also stops reading one that is sent."""
+    """Return the new fields of a reader that take their default, if it also stops reading one that is sent.
+
+    That looks like a rename, which would lose the value silently. `old_read` is the deployed version of the reader.
+    """
     dropped_paths = set(list_fields(old_read)) & set(list_fields(written)) - set(list_fields(read))
     if not dropped_paths:
         return []

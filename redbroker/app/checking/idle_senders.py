@@ -19,17 +19,23 @@ if TYPE_CHECKING:
 
 
 def check_idle_senders(parties: TopicParties) -> Iterator[Result]:
-    """Yield an unknown result for each pair that would not be safe if its sender began to send."""
+    """Yield an unknown result for each pair that would not be safe if its sender began to send.
+
+    An idle sender declares the topic, but has not been seen to send there. This app is checked first as the reader of
+    such senders, and then as one of them, against the deployed readers.
+    """
     own_types = parties.new_sender or parties.new_idle_sender
     for reader in parties.new_readers:
         old_readers = [party for party in parties.readers if party.is_own and party.group == reader.group]
         name = name_reader(reader.group, is_queue=reader.is_queue)
         for sender in parties.idle_senders:
             history = History(readers=old_readers, is_mutual=sender.is_own)
-            if findings := _compare(sender, reader, history, parties, counterparts=[own_types] if own_types else []):
+            if findings := _compare_unsent_types(
+                sender, reader, history, parties, counterparts=[own_types] if own_types else []
+            ):
                 service = name_service(sender)
                 summary = f"{name} of this app {VERBS['unknown']} what {service} can send, though it has not so far"
-                doubts = _doubt(findings, f"{service} does not send that")
+                doubts = _downgrade_breaks(findings, f"{service} does not send that")
                 yield Result("unknown", "reader", reader.topic, reader.group, sender.service, summary, doubts)
     if parties.new_idle_sender is None:
         return
@@ -38,17 +44,23 @@ def check_idle_senders(parties: TopicParties) -> Iterator[Result]:
         if is_spared(reader):
             continue
         history = History(senders=old_senders)
-        if findings := _compare(parties.new_idle_sender, reader, history, parties, counterparts=old_senders):
+        if findings := _compare_unsent_types(
+            parties.new_idle_sender, reader, history, parties, counterparts=old_senders
+        ):
             name = name_reader(reader.group, is_queue=reader.is_queue)
             summary = f"{name} ({name_service(reader)}) {VERBS['unknown']} what this app can send"
-            doubts = _doubt(findings, "this version does not send that during the deploy")
+            doubts = _downgrade_breaks(findings, "this version does not send that during the deploy")
             yield Result("unknown", "sender", reader.topic, reader.group, reader.service, summary, doubts)
 
 
-def _compare(
+def _compare_unsent_types(
     sender: Party, reader: Party, history: History, parties: TopicParties, counterparts: Sequence[Party]
 ) -> list[Finding]:
-    """Compare the types that no known sender has. `counterparts` are what the reader's own version could send."""
+    """Return the findings for those types of an idle `sender` that no active sender has.
+
+    `counterparts` are versions of this app as a sender. If one has the same shape, the type is unchanged, so only its
+    breaks are reported.
+    """
     own_shapes = [sent.shape for party in counterparts for sent in party.types]
     findings = []
     for sent in sender.types:
@@ -70,7 +82,8 @@ def _has_known_sender(sent: Declaration, parties: TopicParties) -> bool:
     return any(record.is_of(sent) and not is_explained(record, parties.senders) for record in parties.sample.records)
 
 
-def _doubt(findings: Sequence[Finding], condition: str) -> tuple[Finding, ...]:
+def _downgrade_breaks(findings: Sequence[Finding], condition: str) -> tuple[Finding, ...]:
+    """Return the findings, with each break turned into an unknown one that is safe only under `condition`."""
     doubts = []
     for finding in findings:
         if finding.is_break:

@@ -40,10 +40,13 @@ def is_spared(reader: Party) -> bool:
 
 
 def _check_as_sender(sender: Party, reader: Party, parties: TopicParties) -> Result:
+    """Return whether a deployed `reader` can read what this app sends, and for a break, how to deploy."""
     old_senders = [party for party in parties.senders if party.is_own]
     findings = compare_parties(sender, reader, History(senders=old_senders, sample=_select_sample(parties)))
     returning_senders = [party for party in parties.senders if party.service == reader.service]
     sends_back = bool(parties.new_readers and returning_senders)
+    # If the reader's service also sends here, and this app accepts all of that, the type has only become wider. Then it
+    # is no certain break, because this app need not send the new values yet.
     if findings and sends_back and not rejects_values(returning_senders, parties.new_readers):
         findings = doubt_values(findings, sender, "this version does not send that yet")
     verdict = decide_verdict(findings)
@@ -96,10 +99,13 @@ def _is_mutual(sender: Party, parties: TopicParties) -> bool:
 def _compare_as_reader(
     sender: Party, reader: Party, old_readers: Sequence[Party], parties: TopicParties
 ) -> list[Finding]:
+    """Return what this app, as `reader`, cannot read of a deployed `sender`. `old_readers` are what it replaces."""
     is_mutual = _is_mutual(sender, parties)
     findings = compare_parties(sender, reader, History(readers=old_readers, is_mutual=is_mutual))
     if findings and is_mutual and parties.new_sender is not None:
         returning_readers = [party for party in parties.readers if party.service == sender.service]
+        # If the sender's service accepts all that this app sends, the type has only become narrower. Then it is no
+        # certain break, because that service may have stopped sending the removed values.
         if not rejects_values([parties.new_sender], returning_readers):
             findings = doubt_values(findings, sender, f"{name_service(sender)} no longer sends that")
     return findings

@@ -58,7 +58,7 @@ def get_shape(declaration: Declaration) -> Shape:
 
 
 def is_explained(sent: Sent, senders: Sequence[Party]) -> bool:
-    """Return whether a declared sender writes the fields that a record has."""
+    """Return whether one of `senders` may have written a record: its type has all its keys, and requires no others."""
     for declaration in [declaration for sender in senders for declaration in sender.types]:
         if declaration.shape is None or not sent.is_of(declaration):
             continue
@@ -79,7 +79,11 @@ def find_parties(
     former_groups: Iterable[str],
     report: DeclarationsReport,
 ) -> TopicParties:
-    """Sort the app's declarations and the cluster's into parties, and decide which of these the deploy replaces."""
+    """Sort the app's declarations and the cluster's into parties, and decide which of these the deploy replaces.
+
+    A party is one version of a service, as the sender (without a group) or as a reader. Those that the deploy replaces
+    get `is_own`. An idle sender declares the topic, but has not been seen to send there.
+    """
     new_parties: dict[str, Party] = {}
     for declaration in declarations:
         if declaration.topic == topic:
@@ -104,6 +108,8 @@ def find_parties(
     if new_sender is not None:
         has_evidence = any(declaration.evidence for declaration in new_sender.types)
         has_sent = any(sender.is_own for sender in senders)
+        # A reader must declare its topic, too. So it counts as a sender only if it has sent, or if its code shows that
+        # it will (`evidence`), such as with `to=`.
         if new_parties and not (has_evidence or has_sent):
             new_idle_sender = new_sender
             new_sender = None
@@ -111,6 +117,7 @@ def find_parties(
 
 
 def _group_rows(topic: str, rows: Sequence[DeclarationRow]) -> list[Party]:
+    """Return a party for each group and version of a service, with the types that it has stored for `topic`."""
     parties: dict[tuple[str, str, str], Party] = {}
     for row in rows:
         if row["topic"] != topic:
@@ -133,7 +140,7 @@ def _group_rows(topic: str, rows: Sequence[DeclarationRow]) -> list[Party]:
 
 
 def _list_deployed(topic: str, report: DeclarationsReport) -> list[Party]:
-    """Return the parties of a report. One that has declared nothing gets a type that says why."""
+    """Return the deployed senders and readers of a topic. One without stored types gets a type that says why."""
     undeclared = []
     for other in report["undeclared"]:
         if other["topic"] == topic:

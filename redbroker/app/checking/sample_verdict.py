@@ -22,7 +22,10 @@ MAYBE_GONE = "That is safe if nothing sends this form any more, as when it is fr
 
 
 def judge_sample(backlog: Backlog, parties: TopicParties) -> Result | None:
-    """Return the result for the reader of a backlog and the senders without a declaration. None if none shows."""
+    """Return whether the reader of a backlog can read the newest records that match no stored type of a sender.
+
+    Such records are from senders that store no types, such as scripts. None if nothing points to such a sender.
+    """
     readers = [party for party in parties.new_readers if party.group == backlog.group]
     if not readers:
         return None
@@ -35,6 +38,7 @@ def judge_sample(backlog: Backlog, parties: TopicParties) -> Result | None:
         findings = [Finding("The reader", "unknown", f"cannot be compared: {reasons[0]}")]
     elif unexplained:
         findings = _check_records(unexplained, backlog, reader, parties)
+    # No sender is known, and the records that would show one are deleted or were not read.
     elif sample.gap and not sample.records and not parties.senders:
         subject = "what a sender without stored types sends"
         findings = [Finding("What is sent", "unknown", f"is not known: {sample.gap}")]
@@ -51,7 +55,10 @@ def judge_sample(backlog: Backlog, parties: TopicParties) -> Result | None:
 
 
 def _select_unexplained(parties: TopicParties, reader: Party) -> list[tuple[str, Sent]]:
-    """Return the records, each with its tag, that are newer than the last of their type that a declaration explains."""
+    """Return the newest records that no stored type of a sender matches, each with the tag that names its type.
+
+    The sample has the newest record first. Once one matches, older ones with its tag are left out: their form is past.
+    """
     tag_field = reader.types[0].tag_field
     explained_tags = set()
     unexplained = []
@@ -67,9 +74,11 @@ def _select_unexplained(parties: TopicParties, reader: Party) -> list[tuple[str,
 def _check_records(
     records: Sequence[tuple[str, Sent]], backlog: Backlog, reader: Party, parties: TopicParties
 ) -> list[Finding]:
-    """Return the findings. Only the form of the newest record of a type breaks: an older sender may have changed.
+    """Return the findings for records that match no stored type. `records` has them with their tags, newest first.
 
-    If a running sender declares the type, even that record may be from its earlier version, or its delayed event.
+    A finding is a break only if its record has the keys of the newest one of its type: a sender of older records may
+    have changed since. If a running sender declares the type, even the newest record may be from its earlier version,
+    or its delayed event. In both cases, the finding is unknown.
     """
     running_types = [sent for party in parties.senders if party.is_running for sent in party.types if sent.shape]
     # A script that imports job functions looks like their worker, though under another name.
@@ -105,6 +114,7 @@ def _check_record(sent: Sent, backlog: Backlog, reader: Party, old_readers: Sequ
     new_fields = _match_paths(sent, [reader])
     dropped_paths = [path for path, is_present in old_fields.items() if is_present and path not in new_fields]
     for path, is_present in new_fields.items():
+        # False means that the deployed reader takes the default, too, so nothing changes.
         if dropped_paths and not is_present and old_fields.get(path) is not False:
             name = next(read.name for read in reader.types if sent.is_of(read))
             sentence = f"is not sent and takes its default, while {min(dropped_paths)} is no longer read"

@@ -70,13 +70,14 @@ async def load_sample(cluster: Cluster, names: Sequence[str]) -> Sample:
 
 
 async def _add_newest(cluster: Cluster, name: str, sample: Sample) -> None:
+    """Add the last records of each partition to `sample`. If any are left out, set its `gap` to the reason."""
     topic = await cluster.find_topic(name)
     if topic is None:
         return
     partitions = range(topic.partitions)
     starts = await resolve_position(cluster, topic, Position("last", RECORDS_PER_PARTITION), partitions, committed=True)
     ends = await resolve_position(cluster, topic, Position("end"), partitions)
-    if any(starts.values()):
+    if any(starts.values()):  # a partition has had earlier records
         log_starts = await resolve_position(cluster, topic, START, partitions)
         sample.gap = DELETED if starts == log_starts else TOO_OLD
     reader = Reader(cluster, topic, starts, ends)
@@ -98,7 +99,11 @@ def _parse(value: bytes) -> Any:
 
 
 def match_fields(shape: Shape, value: Any) -> Iterator[Match]:
-    """Yield each field of a shape for which a value has an object."""
+    """Walk a JSON value along a shape, and yield each field of the shape, with whether the value has it.
+
+    The fields of a nested class are yielded only where the value has an object for it. All members of a union are
+    tried.
+    """
     waiting = [(0, value, "")]
     visited = set()
     while waiting:
@@ -117,6 +122,7 @@ def match_fields(shape: Shape, value: Any) -> Iterator[Match]:
 
 
 def _pair_children(node: Node, value: Any) -> list[tuple[int, Any]]:
+    """Return the parts of a JSON value, each after the index of the child node that describes it."""
     if node.kind in ("union", "checked", "converted"):
         return [(child, value) for child in node.children]
     if node.kind in ("list", "set") and isinstance(value, list):

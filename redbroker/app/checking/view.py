@@ -49,6 +49,7 @@ def format_json(results: Sequence[Result], service: str, storage: str) -> str:
 
 
 def _format_result(result: Result) -> list[str]:
+    """Return the lines of a result: its findings with the breaks last, the advice, and an example of a break."""
     findings = sorted(result.findings, key=lambda finding: finding.is_break)[-SHOWN_FINDINGS_MAX:]
     details = [f"{finding.path} {finding.sentence.removesuffix('.')}." for finding in findings]
     if len(findings) < len(result.findings):

@@ -55,7 +55,7 @@ class Parent:
             threading.Thread(target=self._watch, name="redbroker-parent", daemon=True).start()
 
     def _watch(self) -> None:
-        """Wait until the link closes, then send this process SIGTERM. If it does not stop in time, end it by force."""
+        """Wait until the socket to the parent closes, then send this process SIGTERM. If it stops too late, end it."""
         # Block the stop signals in this thread, so that they go to the main thread and wake it.
         signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS)
         with contextlib.suppress(ConnectionError):  # the link has closed, too
@@ -91,7 +91,10 @@ class Child:
         self.start_s = time.monotonic()
 
     def stop(self) -> None:
-        """Ask the process to stop, without waiting: close the link, and send SIGTERM if it does not watch that yet."""
+        """Ask the process to stop, without waiting: close the link, and send SIGTERM if it does not watch that yet.
+
+        The link is the socket to the child. A child writes one byte there when it begins to watch it.
+        """
         link = self.link
         self.link = None
         if link is None:
@@ -99,7 +102,7 @@ class Child:
         with link:
             try:
                 link.recv(1, socket.MSG_DONTWAIT)
-            except BlockingIOError:
+            except BlockingIOError:  # that byte has not come
                 if self.process is not None:
                     self.process.terminate()
 
@@ -157,12 +160,12 @@ class Processes:
         """Decide what follows the end of a child: its restart, a wait for a changed file, or the stop of all."""
         was_stopped = child.link is None  # this process has asked it to stop
         child.process = None
-        child.stop()
+        child.stop()  # only closes the socket to it
         message = f"Process {child.number} has ended ({describe_exit(exit_code)})."
         if was_stopped:
             if self._is_stopping and exit_code not in STOP_EXIT_CODES:
                 self._exit_code = self._exit_code or max(exit_code, 1)
-        elif exit_code <= 0:  # a signal has ended it, and the app has not failed
+        elif exit_code <= 0:  # a signal has killed it, or stopped it with code 0: the app has not failed
             delay_s = child.deaths.next_delay_s(child.start_s)
             child.start_s = time.monotonic() + delay_s
             log.error("%s It starts again in %.0f s.", message, delay_s)

@@ -49,6 +49,7 @@ def _run_in_this_process(target: str, queues: str | None, http: str | None) -> i
     _show_logs(f"{target}[{parent.number}]" if parent.number else target)
     declared = app._declared
     parent.drain_s = max(declared.list_drain_times_s(), default=0.0)
+    # Once it watches, a child of `--processes` or `--reload` stops when its parent asks for that, or dies.
     app._host.after_fork = parent.start_watching
     try:
         queue_names = declared.check_queue_names(None if queues is None else queues.split(","))

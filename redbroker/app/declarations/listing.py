@@ -56,7 +56,11 @@ def list_declarations(app: Any) -> list[Declaration]:
 
 
 def iterate_declarations(declared: Declarations) -> Iterator[Declaration]:
-    """Yield the declarations one by one, so that an event loop can do other work between large types."""
+    """Yield a declaration for each type that the app reads or may send. `redbroker check` compares them.
+
+    They come one by one, so that an event loop can do other work between large types. Each declared topic counts as one
+    that the app may send to. `evidence` names what shows that it really does: a handler's `to=`, or a stream.
+    """
     result_topics = [subscription.options["to"] for subscription in declared.subscriptions]
     evidence = {name: "to=" for name in result_topics if name}
     if declared.streams is not None:

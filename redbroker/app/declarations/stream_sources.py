@@ -224,7 +224,7 @@ class StreamSources(ABC):
             if configs is not None and history_ms:  # an app that has lag, or is reset, still needs the earlier rows
                 configs["min.compaction.lag.ms"] = str(history_ms)
             new_topic = self.topic(topic, key=key, value=value, partitions=partitions, configs=configs)
-            new_topic._has_declared_configs = False
+            new_topic._has_declared_configs = False  # so an existing topic may differ without a warning
         return streams.read_topic(
             self._streams,
             topic,

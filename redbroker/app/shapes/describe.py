@@ -38,6 +38,7 @@ def describe_arguments(
 
 
 def _build_shape(describe_root: Callable[[NodeTable], Node]) -> Shape:
+    """Return the shape whose first node `describe_root` builds. If that fails, an unknown one with the reason."""
     table = NodeTable()
     try:
         return table.make_shape(describe_root(table))
@@ -68,6 +69,7 @@ def _describe_json(table: NodeTable, annotation: Any, *, writes: bool, strict_nu
 
 
 def _describe_parameters(table: NodeTable, name: str, parameters: Iterable[Parameter], *, writes: bool) -> Node:
+    """Return the parameters of a job function as a record with a field for each. `**kwargs` allows extra fields."""
     fields = []
     keywords: tuple[int, ...] = ()
     for parameter in parameters:

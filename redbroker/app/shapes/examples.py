@@ -28,6 +28,7 @@ class Examples:
         return value
 
     def _build_new(self, node: Node) -> Any:
+        """Return the simplest JSON value for a node of this kind. It is null for an optional or unknown one."""
         children = [self._nodes[child] for child in node.children]
         match node.kind:
             case "values":
@@ -38,7 +39,7 @@ class Examples:
                 return {field.keys[0]: self.build(self._nodes[field.node]) for field in node.fields if field.required}
             case "list" | "set" | "dict" | "tuple":
                 return self.build_sized(node, min(find_lengths(node)[0], self._parts_left))
-            case "checked" if node.name == "email":
+            case "checked" if node.name == "email":  # the validator of `EmailStr`
                 return "a@example.com"
             case "checked" | "converted":
                 return self.build(children[0])
@@ -112,6 +113,7 @@ def accepts(shape: Shape, node: Node, value: Any) -> bool | None:
 
 
 def _accepts_fields(shape: Shape, record: Node, value: dict[str, Any]) -> bool | None:
+    """Return False if an object lacks a required field, or has a forbidden or rejected one. Else None: not certain."""
     parts = []
     for field in record.fields:
         key = next((key for key in field.keys if key in value), None)

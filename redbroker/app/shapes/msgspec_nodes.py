@@ -30,6 +30,7 @@ class MsgspecNodes:
         return self._table.add(self._describe(info))
 
     def _describe(self, info: Any) -> Node:
+        """Return the node for a type, as `msgspec.inspect` describes it. Limits get the names that pydantic uses."""
         kind = _name_kind(info)
         limits = collect_limits({name: getattr(info, name, None) for name in LIMITS}, LIMITS)
         if kind in SCALARS:
@@ -67,6 +68,10 @@ class MsgspecNodes:
         return Node("unknown", f"its kind of type is not compared ({kind})")
 
     def _describe_class(self, info: Any) -> Node:
+        """Return the record for a class. With `__post_init__`, which may reject values, a "checked" node wraps it.
+
+        For a sender (`_writes`), a required field is one that is always written, as the tag is.
+        """
         if getattr(info, "array_like", False):
             return Node("unknown", "it is written as an array, without the names of its fields")
         fields = []

@@ -36,7 +36,7 @@ class NodeTable:
             return self._indexes[identity]
         index = len(self._nodes)
         self._indexes[identity] = index
-        self._nodes.append(ANY)
+        self._nodes.append(ANY)  # reserves the index, to which a recursive type refers
         self._nodes[index] = build()
         return index
 
@@ -72,7 +72,7 @@ def describe_enum(table: NodeTable, cls: type[enum.Enum], *, writes: bool) -> No
     node = describe_values(cls)
     has_fallback = any("_missing_" in vars(base) for base in cls.__mro__ if base.__module__ != "enum")
     if has_fallback and not writes:
-        return Node("converted", children=(table.add(node),))
+        return Node("converted", children=(table.add(node),))  # custom code gets the value, so any may fit
     return node
 
 

@@ -56,6 +56,7 @@ class PydanticNodes:
         return list(_iter_fields(schema)) if schema["type"] in RECORDS else []
 
     def _add(self, schema: Schema | None, config: Schema) -> int:
+        """Add the node for a core schema to the table, and return its index. A referenced definition is added once."""
         if schema is None:
             return self._table.add(ANY)
         if schema["type"] == "definition-ref" and "serialization" not in schema:
@@ -65,6 +66,7 @@ class PydanticNodes:
         return self._table.add(self._describe(schema, config))
 
     def _describe(self, schema: Schema, config: Schema) -> Node:
+        """Return the node for a core schema: what it writes if `_writes`, and otherwise what it accepts."""
         if self._writes and _has_custom_serializer(schema):
             return Node("unknown", "it has a custom serializer")
         kind = schema["type"]
@@ -101,6 +103,12 @@ class PydanticNodes:
         return Node("unknown", f"its kind of type is not compared ({kind})")
 
     def _describe_validator(self, schema: Schema, config: Schema) -> Node:
+        """Return the node for a type with a validator function.
+
+        One that runs before the inner type gives a "converted" node: any value may fit. One that runs after it gives a
+        "checked" node, with a digest by which the same function is recognised in another service. One that replaces or
+        wraps the inner type makes it unknown, except for pydantic's own around a URL.
+        """
         if "schema" not in schema:
             return CUSTOM_VALIDATOR
         function = schema["function"]["function"]
@@ -114,6 +122,7 @@ class PydanticNodes:
         return Node("checked", digest_validator(function), children)
 
     def _describe_union(self, schema: Schema, config: Schema) -> Node:
+        """Return the node for a union. Its name is the field that chooses the member, if there is one."""
         choices = schema["choices"]
         tag = schema.get("discriminator", "")
         if callable(tag):
@@ -141,6 +150,11 @@ class PydanticNodes:
         return Node("unknown", "its tuple has fixed and repeated items")
 
     def _describe_class(self, schema: Schema) -> Node:
+        """Return the node for a model or a dataclass: a record, wrapped in a node for each kind of custom code.
+
+        "converted" stands for code that runs before the validation, so that any value may fit. "checked" stands for
+        code that runs after it, and may reject a value.
+        """
         config = schema.get("config", {})
         content = schema["schema"]
         if schema.get("root_model"):
@@ -161,6 +175,10 @@ class PydanticNodes:
         return node
 
     def _describe_record(self, name: str, schema: Schema, config: Schema) -> Node:
+        """Return the node with the fields that a class writes or reads. Its child is the type of allowed extra fields.
+
+        A reader that validates its defaults may reject a value that lacks a field, so a "checked" node wraps it.
+        """
         extra: Any = schema.get("extra_behavior") or config.get("extra_fields_behavior") or "ignore"
         if "extras_keys_schema" in schema:
             return Node("unknown", "it restricts the names of extra fields")
@@ -175,6 +193,10 @@ class PydanticNodes:
         return node
 
     def _iter_written_fields(self, schema: Schema, config: Schema) -> Iterator[Field]:
+        """Yield the fields that a class writes, each with its key in JSON, and whether it is always there.
+
+        The encoder uses aliases (`_writes_aliases`), unless it could then not read a required field back.
+        """
         for name, field in _iter_fields(schema):
             if field.get("serialization_exclude") or field.get("init_only"):
                 continue
@@ -185,6 +207,7 @@ class PydanticNodes:
             yield Field(name, (key,), self._add(field["schema"], config), is_always_written)
 
     def _iter_computed_fields(self, schema: Schema, config: Schema, extra: str) -> Iterator[Field]:
+        """Yield the computed fields that a class writes. An encoder that writes no aliases leaves these out, too."""
         for field in schema.get("computed_fields", ()):
             name = field["property_name"]
             if extra != "ignore":
@@ -196,6 +219,7 @@ class PydanticNodes:
                 yield Field(name, (field.get("alias", name),), self._table.add(node), is_always_written)
 
     def _iter_read_fields(self, schema: Schema, config: Schema) -> Iterator[Field]:
+        """Yield the fields that a class reads from JSON, each with all keys under which it is found."""
         for name, field in _iter_fields(schema):
             paths = _list_read_paths(name, field)
             if any(len(path) > 1 for path in paths):
@@ -208,6 +232,7 @@ class PydanticNodes:
 
 
 def _describe_scalar(schema: Schema, config: Schema) -> Node:
+    """Return the node for a number, string, date or the like, with the limits of its schema and its class."""
     kind = schema["type"]
     for setting, (default, kinds) in FORMAT_SETTINGS.items():
         if kind in kinds and config.get(setting, default) != default:

@@ -124,7 +124,11 @@ class Rules:
         return problems
 
     def _apply_rule(self, written: Node, read: Node) -> list[Problem]:
-        """Return the problems by the first rule that applies."""
+        """Return why the reader's node may not accept a value of the sender's, by the first rule that applies.
+
+        An empty list means that it is proven safe. "text" is a whole value that is not JSON, and "values" are
+        constants. A custom validator runs before a "converted" node, and after a "checked" one.
+        """
         if read.kind == "unknown":
             return [Problem("unknown", f"cannot be compared: in the reader, {read.name}")]
         if "text" in (written.kind, read.kind):
@@ -135,6 +139,7 @@ class Rules:
             return [Problem("unknown", f"cannot be compared: in the sender, {written.name}")]
         if written.kind == "union":
             return [problem for member in self._list_written(written) for problem in self._compare(member, read)]
+        # The sender's own validator may exclude a value that the reader rejects, so that is no certain break.
         if written.kind in VALIDATORS:
             return list(map(_doubt_value, self._compare(self._list_written(written)[0], read)))
         if read.kind == "converted":
@@ -170,7 +175,10 @@ class Rules:
         return self._is_same(written, read)
 
     def _is_same(self, written: Node, read: Node) -> bool:
-        """Return whether two nodes certainly decode to equal values. That is never so for classes."""
+        """Return whether two nodes certainly decode to equal values. That is never so for classes.
+
+        The name of a "checked" node is the digest of its validator. Without one, the validator may do anything.
+        """
         self._count_steps(1)
         if written.kind in ("unknown", "converted", "record") or (written.kind == "checked" and not written.name):
             return False
@@ -183,6 +191,7 @@ class Rules:
     # --- single values -------------------------------------------------------------------------------------------
 
     def _compare_constants(self, values: Sequence[Any], read: Node) -> list[Problem]:
+        """Return a break for each of the sender's constants that the reader rejects, and a doubt if any is unsure."""
         self._count_steps(len(values) * len(read.values) // 100)
         results = [(value, accepts(self._read, read, value)) for value in values]
         problems = [_reject(value) for value, result in results if result is False]
@@ -200,6 +209,12 @@ class Rules:
     # --- unions --------------------------------------------------------------------------------------------------
 
     def _compare_with_union(self, written: Node, read: Node) -> list[Problem]:
+        """Return the problems of a sender's node with a reader's union. It is safe if one member always fits.
+
+        If the members have a tag, which is a constant field that names their type, the sender's tag selects the
+        candidates. If none fits, the problems are those of the most similar one. They are breaks only if all other
+        members certainly reject their example, too.
+        """
         members = self._list_read(read)
         candidates = members
         if written.kind == "record" and (tag_fields := self._find_tag_fields(read)):
@@ -212,7 +227,7 @@ class Rules:
             candidates = [member for member in members if id(member) in named_ids] or members
             if tags and not named_ids and accepts(self._read, read, self._build_example(written)) is False:
                 return [self._nest_in_record(written, tag, _reject(tags[0]))]
-        elif read.name and written.kind in ("record", "dict"):
+        elif read.name and written.kind in ("record", "dict"):  # the union needs a tag, which cannot be compared
             return [NOT_PROVEN]
         candidates = sorted(candidates, key=lambda member: _rank_member(written, member))
         if any(not self._compare(written, member) for member in candidates):
@@ -229,7 +244,11 @@ class Rules:
         return problems
 
     def _find_tag_fields(self, union: Node) -> dict[int, Field]:
-        """Return the field that shows the type of a record in a union, by the id of each member. Empty if none does."""
+        """Return the field that shows the type of a record in a union, by the id of each member. Empty if none does.
+
+        It is a field that all records have, with different constants in each. `union.name` is its name, if that is
+        declared.
+        """
         constant_fields = {}
         self._count_steps(len(union.children) // 10)
         for member in self._list_read(union):
@@ -259,6 +278,11 @@ class Rules:
     # --- containers ----------------------------------------------------------------------------------------------
 
     def _compare_lengths(self, written: Node, read: Node) -> list[Problem]:
+        """Return a break if the sender's container can be shorter or longer than the reader allows.
+
+        A break needs an example. So it is only "not proven" if none can be built, or if a reader's set may change the
+        length by dropping duplicates.
+        """
         least, most = find_lengths(written)
         least_read, most_read = find_lengths(read)
         if least < least_read:
@@ -276,12 +300,17 @@ class Rules:
         return [Problem("rejected", f"can have a length of {length:,}, which the reader rejects", example)]
 
     def _compare_items(self, written: Node, read: Node) -> list[Problem]:
+        """Compare the items of two lists, sets or tuples. Each problem gets a whole container as its example.
+
+        That is a value of the sender with the failing item at its position.
+        """
         written_items = self._list_written(written)
         read_items = self._list_read(read)
         if read.kind == "set" and not self._is_hashable(read_items[0]):
             return [NOT_PROVEN]
         if not (written_items and read_items) or find_lengths(written)[1] == 0:
             return []
+        # A tuple has a type for each position. Repeat the single item type of the other side to match it.
         if written.kind != "tuple":
             written_items *= len(read_items)
         elif read.kind != "tuple":
@@ -311,6 +340,7 @@ class Rules:
         return key.kind == "any" or (key.kind, key.name, key.limits) == ("scalar", "str", {})
 
     def _compare_entries(self, written: Node, read: Node) -> list[Problem]:
+        """Compare the keys and the values of two dicts. Each problem gets a whole dict as its example."""
         key, item = self._list_written(written)
         read_key, read_item = self._list_read(read)
         length = min(max(find_lengths(written)[0], 1), EXAMPLE_LENGTH_MAX)
@@ -331,15 +361,23 @@ class Rules:
             return self._compare(written, read)
         if self._is_same(written, read):
             return []
+        # Of other types, only a rejected sample "a" proves a break: it is the same as a key and as a value.
         return [problem for problem in self._compare(written, read) if problem.example == "a"] or [NOT_PROVEN]
 
     # --- records -------------------------------------------------------------------------------------------------
 
     def _compare_records(self, written: Node, read: Node) -> Iterator[Problem]:
+        """Yield the problems of each field of the reader, and then those of the sender's fields that it does not take.
+
+        Also store which of the reader's fields the sender has. `_supplies` reads that if this sender is an earlier
+        version.
+        """
         self._count_steps(len(read.fields) // 10)
         written_fields = {field.keys[0]: field for field in written.fields}
         used_keys: set[str] = set()
         for field in read.fields:
+            # A reader's field can have several keys, and takes the first that is there. So each counts, up to one that
+            # is always written.
             sources = [written_fields[key] for key in field.keys if key in written_fields]
             is_always_written = False
             for source in sources:
@@ -373,7 +411,11 @@ class Rules:
         return replace(problem, example=example, path=(key, *problem.path), owner=record.name)
 
     def _check_default(self, written: Node, field: Field) -> Iterator[Problem]:
-        """Yield a problem unless a reader's field with a default, which the sender lacks, has never been sent."""
+        """Yield a problem unless a reader's field with a default, which the sender lacks, has never been sent.
+
+        `_earlier` has the comparisons of earlier versions of the sender with this reader. If it is None, they are not
+        known, and the field counts as sent.
+        """
         path = (field.keys[0],)
         if self._earlier is None or any(rules._supplies(field) for rules in self._earlier):
             sentence = "is missing, so the reader silently takes its default"
@@ -387,11 +429,12 @@ class Rules:
 
     def _supplies(self, field: Field) -> bool | None:
         """Return whether the sender has a field of the reader. None if that is not known."""
-        problems = self._own_problems
+        problems = self._own_problems  # runs the comparison once, which fills both sets
         if id(field) in self._supplied_fields:
             return True
         if id(field) in self._lacking_fields:
             return False
+        # The comparison has not reached the field. It may be within a part that could not be compared.
         return False if all(problem.is_break for problem in problems) else None
 
     def _check_extra_field(self, written: Node, field: Field, read: Node) -> Iterator[Problem]:

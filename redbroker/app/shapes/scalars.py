@@ -34,8 +34,8 @@ PERMISSIONS = {"allow_inf_nan", "coerce_numbers_to_str"}
 
 def always_fits(written: Node, read: Node) -> bool:
     """Return whether it is certain that one scalar accepts all values of another."""
-    restrictions = read.limits.keys() - PERMISSIONS
-    if restrictions <= CONVERSIONS:
+    restrictions = read.limits.keys() - PERMISSIONS  # those are options that only allow more
+    if restrictions <= CONVERSIONS:  # such as `to_lower`: without another limit, they reject nothing
         restrictions = set()
     if read.name == "str" and written.name in ALWAYS_STRINGS:
         return not restrictions
@@ -70,6 +70,7 @@ def _keeps_limit(written: Node, name: str, read: Node) -> bool:
 
 
 def _keeps_bound(written: Node, name: str, limit: float) -> bool:
+    """Return whether a bound of the sender keeps its numbers within the reader's `limit`: `ge`, `gt`, `le` or `lt`."""
     is_lower = name in ("ge", "gt")
     sign = 1 if is_lower else -1  # an upper bound is a lower one of the negated numbers
     for own_name in ("ge", "gt") if is_lower else ("le", "lt"):
@@ -77,11 +78,11 @@ def _keeps_bound(written: Node, name: str, limit: float) -> bool:
         if not isinstance(bound, int | float):
             continue
         bound *= sign
-        is_reached = own_name in ("ge", "le")
-        if written.name == "int" and not is_reached:
+        is_inclusive = own_name in ("ge", "le")
+        if written.name == "int" and not is_inclusive:
             bound = math.floor(bound) + 1
-            is_reached = True
-        if bound > sign * limit or (bound == sign * limit and (name in ("ge", "le") or not is_reached)):
+            is_inclusive = True
+        if bound > sign * limit or (bound == sign * limit and (name in ("ge", "le") or not is_inclusive)):
             return True
     return False
 
@@ -121,6 +122,7 @@ def accepts_scalar(read: Node, value: Any) -> bool | None:
 
 
 def _can_write(written: Node, sample: Scalar) -> bool:
+    """Return whether a sender can certainly write `sample`: its own type accepts it, and leaves a string unchanged."""
     validator = _find_validator(written)
     if validator is None or (written.name == "bytes" and written.by_msgspec and written.limits):
         return False
@@ -140,6 +142,7 @@ def _find_validator(node: Node) -> SchemaValidator | None:
 
 @functools.lru_cache(maxsize=256, typed=True)
 def _build_validator(name: str, strict: bool, limits: tuple[tuple[str, Scalar], ...]) -> SchemaValidator | None:
+    """Return pydantic's validator for a scalar type with these limits. None if they are not valid."""
     schema: Any = {**dict(limits), "type": name, "strict": strict}
     # The pattern is from another service, and only the default engine ends quickly for each.
     schema.pop("regex_engine", None)

@@ -355,6 +355,7 @@ class AppTest:
         sender = host.declared.sender
         instance = Instance(host.declared, connection, is_shared=True, only_queues=self._queues, failures=self.failures)
         if host is self._host:
+            # This restores the topics of the previous test now. The result saves them for the next one.
             instance.on_prepared = self._restore_snapshot()
         # At the end of the test, restore the attributes that the next lines replace.
         for owner, attribute in ((host, "under_test"), (sender, "clock"), (sender.schemas, "registry_owner")):

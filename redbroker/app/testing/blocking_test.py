@@ -206,8 +206,12 @@ class BlockingAppTest:
             await runner.pause(not (self._runs_all_jobs or self._awaited_queues[runner.queue_name]))
 
     def _start_function(self, function: Callable[[], object]) -> None:
-        """Pass a synchronous function to the test's thread. If that is elsewhere, give an awaited job another one."""
-        fields = CURRENT.get()
+        """Queue a synchronous handler or job for the test's thread, which runs it while it waits in a call of the test.
+
+        If a request waits for the job's queue while that thread is elsewhere, the job could never run. It gets a new
+        thread.
+        """
+        fields = CURRENT.get()  # the log fields of the call. The group of a job is its queue
         group = None if fields is None else fields.describe(*fields.arguments).get("group")
         if group and self._awaited_queues[group] and not self._is_thread_lent:
             threading.Thread(target=function, name="redbroker-handler", daemon=True).start()
@@ -216,7 +220,10 @@ class BlockingAppTest:
 
     @contextlib.contextmanager
     def _lend_thread(self) -> Iterator[None]:
-        """Note that the current thread, if it is that of the test, calls `_run_functions_until` within the block."""
+        """If this is the test's thread, record that it is available for synchronous handlers and jobs during the block.
+
+        The block must call `_run_functions_until`. `_start_function` then needs no other thread for them.
+        """
         if threading.get_ident() != self._thread_id:
             yield
             return

@@ -83,6 +83,7 @@ class AppTopics:
         for name, declared in self._declared.items():
             topic = await topics.ensure(name, declared.new_partitions, declared.configs)
             warn_if_partitions_differ(declared, topic)
+            # Do not warn of configs that are only the defaults of a stream's table, or that are those of a queue.
             if declared._has_declared_configs and not any(reader.has_work_in(name) for reader in self._queues):
                 warn_if_configs_differ(declared, topic)
         for name, topic in list(topics.all().items()):
@@ -119,6 +120,7 @@ class AppTopics:
             except KafkaError:  # the error may be that of another topic
                 if topics.get(name) is not None:
                     return
+                # Create it alone, unless it needs the sizes of other topics, as those for failed records do.
                 declared = self._declared.get(name)
                 if declared is None or any(name == reader.dlq for reader in self._readers):
                     raise

@@ -83,12 +83,16 @@ class EventTypes:
         return NoneType if stored_name == NO_VALUE else self._members_by_stored_name.get(stored_name)
 
     def read_stored_name(self, event_type: Any, record: ConsumerRecord) -> str:
-        """Return the name under which a skipped record is counted. `read` has returned `event_type` for it."""
+        """Return the name under which a skipped record is counted. `read` has returned `event_type` for it.
+
+        That is the tag or the schema's name of its type. `event_type` is a string if the topic does not declare the
+        type.
+        """
         if isinstance(event_type, str):
             return shorten_type_name(event_type)
         if event_type is NoneType:
             return NO_VALUE
-        if event_type in self._only_names:
+        if event_type in self._only_names:  # the member has a single name, so the record need not be parsed
             return self._only_names[event_type]
         if self._has_deserializer:
             return shorten_type_name(format_type(event_type))
@@ -157,7 +161,12 @@ class EventTypes:
         return member, decoded
 
     def _differs_only_in_tag(self, record: ConsumerRecord) -> bool:
-        """Return whether a record has the fields of a single class, whose `Literal` may be no tag, and no others."""
+        """Return whether a record with an unknown tag would fit the topic's only class if it had that one's tag.
+
+        The `Literal` field of a single class may be no tag, but a constant such as a currency. Then such a record has a
+        wrong value, and is not another type of event. `_doubtful_fields` are the other fields of such a class; else
+        None.
+        """
         if self._doubtful_fields is None:
             return False
         fields = JSON.decode(self._read_content(record))

@@ -28,6 +28,7 @@ class TagCheck:
         fields = JSON.decode(data)
         if not isinstance(fields, dict) or not fields.keys().isdisjoint(self._tag_keys):
             return
+        # The record has no tag. Of the classes that can decode it, one must know more of its fields than any other.
         known_counts = {}
         for name, decode, field_names in self._readers:
             try:

@@ -95,6 +95,7 @@ class AdminFeatures:
         return await check_tier(engine, uses_bucket=uses_bucket)
 
     def load_voters(self, storage: Storage, settings: Settings) -> Awaitable[VoterStatus | None]:
+        """Return what to await for the state of the voters. It gives None if the storage has no quorum."""
         if storage.quorum is None:
             return _load_no_voters()
         with IMPORT_LOCK:
