@@ -213,6 +213,9 @@ class Compaction:
         """Read the dirty keys, write the kept batches to a second stream, and replace the log with it.
 
         Return whether dirty keys are left for another compaction. Raises LeaseLost.
+
+        Records are dirty if no earlier compaction has read them. If none of them can be compacted yet, the log is still
+        rewritten if tombstones have expired.
         """
         lease = self._lease
         first_dirty = max(lease.log_start_offset, lease.cleaned)
@@ -237,8 +240,10 @@ class Compaction:
                     self._max_timestamp_kept = read_header(kept_batch).max_timestamp == read_header(batch).max_timestamp
                 await self._keep_batch(entry_id, last_offset, kept_batch)
             elif self._is_last_stable_batch(last_offset):
+                # Readers need an entry at the last offset, or they would never reach the end of the log.
                 await self._keep_batch(entry_id, last_offset, _build_placeholder(batch))
         await self._flush()
+        # With this, the swap lets the wait of dirty records for `segment.ms` begin again.
         self._ends_wait = self._is_overdue and not has_more_keys
         await self._swap(end_offset)
         self._stats.compactions += 1
@@ -259,6 +264,9 @@ class Compaction:
 
         Return the offset at which this compaction must end, and whether another one must follow because not all keys or
         aborted transactions fitted into memory.
+
+        It ends before batches that are younger than `min.compaction.lag.ms`. It also leaves out the last stable batch
+        until dirty records have waited for `segment.ms` or `max.compaction.lag.ms` (`_is_overdue`).
         """
         lag_ms = self._partition.topic.min_compaction_lag_ms
         newest_by_key = self._newest_by_key
@@ -429,7 +437,7 @@ class Compaction:
             outcome, self._last_written_id = await self._storage.run(script("compact_swap"), script_keys, args)
             if outcome == b"behind":  # producers have appended more than one call copies
                 indexed_offset = await self._copy_index(indexed_offset + 1, first_written=None)
-            elif outcome != b"more":
+            elif outcome != b"more":  # "more": the log is replaced, but aborted transactions are left to remove
                 break
         if outcome != b"done":
             raise LeaseLost

@@ -121,14 +121,24 @@ class Election:
         self._changed_s = min(self._changed_s, self._now_s())
 
     def note_error(self, error: KafkaError) -> None:
-        """Make way for other processes if this error of the janitor may not happen to them."""
+        """Make way for other processes if this error of the janitor may not happen to them.
+
+        With `_lacks_permission`, this process stands in a separate election for its Redis user. After an unreachable
+        master, it has a lower rank for `HINDERED_S`, unless it was elected less than `TERM_S_MIN` ago.
+        """
         if error.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
             self._lacks_permission = True
         elif error.code in UNREACHABLE and self._now_s() - self._elected_s >= TERM_S_MIN:
             self._hindered_until_s = self._now_s() + HINDERED_S
 
     async def step(self, *, reads: bool) -> None:
-        """Take or renew the lease if that is due. Call it every `Intervals.step_s`. Raises KafkaError."""
+        """Take or renew the lease if that is due. Call it every `Intervals.step_s`. Raises KafkaError.
+
+        The lease elects the process that runs retention and compaction while no worker does. `reads` is False for a
+        process that only sends: it asks later and less often, because a reader outranks it. Unless memory is short, a
+        new process skips its first steps, so that short scripts never take part. If its rank, its lease key or the
+        presence of workers has changed, it asks at once.
+        """
         self._step_count += 1
         delay_steps = 0 if reads or self.is_elected else SENDER_STEPS
         if self._step_count < FIRST_STEPS + delay_steps and not self._pressure.is_memory_short:
@@ -140,14 +150,14 @@ class Election:
         self._due_s = self._now_s() + lease_ms / 1000 / 2
         self._changed_s = math.inf
         self._asked_with = self._describe_situation(reads)
-        if self._workers.live() and not reads:  # an idle sender does not notice by itself that the last one has died
+        if self._workers.live() and not reads:  # an idle sender does not notice by itself that the last worker died
             await self._workers.refresh()
         if self._workers.live():
             self._held_key = None
             self._failing_since_s = math.inf
             self.has_only_senders = False
             return
-        if self._pressure.is_memory_short and not reads:  # nor that a shortage is over
+        if self._pressure.is_memory_short and not reads:  # an idle sender does not notice that a shortage is over
             await self._pressure.check()
         await self._stand(self._rank(reads), lease_ms)
 
@@ -167,6 +177,11 @@ class Election:
                     await self._claim(key, Rank(), lease_ms=0)
 
     async def _stand(self, rank: Rank, lease_ms: int) -> None:
+        """Try to take or renew the lease. If another process keeps it, ask again when it ends.
+
+        The key changes if this process turns out to lack a permission; then it first gives up its old lease.
+        `trimmed_s`, the time of the last round of retention, passes from holder to holder through Redis.
+        """
         key = self._build_key()
         if self.is_elected and key != self._held_key:
             if self._lacks_permission:  # its round was not complete, so the next holder need not wait
@@ -184,7 +199,11 @@ class Election:
             self.trimmed_s = self._now_s() - outcome.trimmed_ago_ms / 1000
 
     async def _claim(self, key: bytes, rank: Rank, lease_ms: int) -> Outcome:
-        """Run elect.lua. A process that may not, or cannot for too long, counts as elected."""
+        """Take or renew a lease, or with a `lease_ms` of 0 end it. A `wait_ms` of 0 in the outcome means success.
+
+        A process that Redis does not permit to ask, or whose requests fail for too long, counts as elected: it is
+        better that several processes maintain than none. Otherwise a failure raises KafkaError.
+        """
         trimmed_ago_ms = round((self._now_s() - self.trimmed_s) * 1000)
         arguments = (self._holder, rank.encode(), lease_ms, trimmed_ago_ms)
         try:
@@ -213,7 +232,11 @@ class Election:
         )
 
     def _build_key(self) -> bytes:
-        """Return the key of the lease for which this process stands."""
+        """Return the key of the lease for which this process stands.
+
+        Processes with other settings of the janitor, or that lack a permission, cannot do the work of the others. So
+        each such difference gives another key, and with it another election.
+        """
         values = {name: getattr(self._settings, name) for name in JANITOR_SETTINGS}
         differences = [f"{name}={value}" for name, value in values.items() if value != DEFAULTS[name]]
         if self._lacks_permission:

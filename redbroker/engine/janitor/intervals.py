@@ -46,7 +46,10 @@ class Intervals:
         return min(SHORT_INTERVAL_S, shortest_ms / 1000)
 
     async def wait(self, interval_ms: Callable[[], int], since_s: float, wake_up: asyncio.Event | None = None) -> None:
-        """Wait until about one interval after `since_s`, or until `wake_up` is set. If memory is short, wait less."""
+        """Wait until about one interval after `since_s`, or until `wake_up` is set. If memory is short, wait less.
+
+        The interval is read again every `metadata_refresh_ms`, because a config of the cluster can change it.
+        """
         now = asyncio.get_running_loop().time
         jitter = random.uniform(0.8, 1.2)
         if self._pressure.is_memory_short:

@@ -226,7 +226,7 @@ class Janitor:
             return state.ratio
         if state.waited_ms >= self._choose_wait_ms(topic, state):
             return state.ratio
-        if state.first_ms < 0:
+        if state.first_ms < 0:  # at most the last batch is dirty, which only the wait above makes due
             return None
         is_overdue = state.first_ms and state.now_ms - state.first_ms > topic.max_compaction_lag_ms
         has_enough_bytes = state.dirty_bytes >= self._settings.compaction_dirty_bytes_min
@@ -238,6 +238,9 @@ class Janitor:
         """Return for how long the dirty records of a partition may wait for a compaction.
 
         Many users of Kafka set a short `segment.ms`. That must not rewrite a large partition in every round.
+
+        So if a rewrite is costly (much is clean) and gains little (a small share is dirty), the wait is at least
+        `COSTLY_WAIT_MS`, but never longer than `max.compaction.lag.ms`.
         """
         is_small = state.clean_bytes < self._settings.compaction_dirty_bytes_min
         if is_small or state.ratio > topic.min_cleanable_dirty_ratio:

@@ -115,7 +115,11 @@ class Movers:
         return min(due_times, default=None)
 
     async def settle_undecided(self, topic: Topic, *, commits: bool) -> None:
-        """Deliver the undecided events of a topic at their times, or delete them. Raises KafkaError."""
+        """Deliver the undecided events of a topic at their times, or delete them. Raises KafkaError.
+
+        Events are undecided if they were sent in a transaction whose outcome nothing shows any more. An operator passes
+        it as `commits`.
+        """
         decision = "commit" if commits else "abort"
         for index in range(topic.partitions):
             partition = self._logs.partitions.get(topic, index)
@@ -133,7 +137,11 @@ class Movers:
             self._get_troubles().end(key)
 
     async def _step(self, topic: Topic, index: int, key: TroubleKey) -> None:
-        """Append what is due, and wait until more may be due."""
+        """Append what is due, and wait until more may be due.
+
+        The wait ends at the next due time, when an event is stored, or, if events belong to an open transaction, when a
+        marker is written. `key` names this partition in the list of problems, which has it while appends fail.
+        """
         partition = self._logs.partitions.get(self._topics.by_id(topic.id) or topic, index)
         try:
             schedule, has_appended = await self._append_all_due(partition)
@@ -169,7 +177,11 @@ class Movers:
         return schedule, was_due
 
     async def _settle_all(self, partition: Partition) -> Schedule:
-        """Settle the events of all ended transactions. None is appended before, so they keep the order of time."""
+        """Give the events of committed transactions their due times, and delete those of aborted ones.
+
+        That comes before any append, so that events keep the order of time. `staging` is "more" if the script needs
+        another call, and "unknown" if the partition cannot show the outcome of `schedule.transaction`.
+        """
         schedule = await self._settle(partition)
         while schedule.staging in (b"more", b"unknown"):
             if schedule.staging == b"more":
@@ -200,6 +212,7 @@ class Movers:
         return "undecided"
 
     async def _settle(self, partition: Partition, decided: bytes = b"", decision: str = "") -> Schedule:
+        """Run settle_events.lua once. `decision` is the outcome of the transaction `decided`, if one is passed."""
         keys = partition.keys
         script_keys = keys.state, keys.transactions, keys.aborted, keys.delayed, keys.delayed_batches
         args = partition.topic.hex, decided, decision

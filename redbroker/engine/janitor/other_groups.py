@@ -58,7 +58,11 @@ class ConsumerGroups:
         return offsets
 
     def find_retrying_groups(self, topic: str) -> list[str]:
-        """Return the groups whose retries a topic has. They may have stopped before their first commit in it."""
+        """Return the groups whose retries a topic has. They may have stopped before their first commit in it.
+
+        The name of a retry topic begins with a stem that is built from its source topic and its group. So this looks
+        for a group with commits in a source topic for which the stem matches.
+        """
         match = RETRY_TOPIC.fullmatch(topic)
         if match is None:
             return []

@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 ROUND_S_MIN = 5.0
 SCAN_BATCHES = 64
 FOREVER = -1
+PROBE = 0
+"""As `start_max`: if batches have newly expired, only report where they end, and remove nothing."""
 COMMIT_WAIT_S = 6.0
 """So long, expired records wait for the commit of a group with members. Kafka's clients commit every 5 seconds."""
 
@@ -128,6 +130,11 @@ class Retention:
         return current_partitions
 
     async def _run_steps(self, partitions: Iterable[Partition], this_round: Round) -> None:
+        """Delete in small steps, taking the partitions in turn, until none needs another step or the time is over.
+
+        The time for counting unread records extends the deadline. After an unreachable master, its other partitions are
+        skipped. The sleep keeps the deletion at `trim_entries_per_s`, or faster if memory is short.
+        """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + max(ROUND_S_MIN, self._settings.retention_check_ms / 1000)
         queue = deque(partitions)
@@ -159,12 +166,21 @@ class Retention:
         return await self._count_and_delete(partition, Round(by_age=by_age, may_wait=False))
 
     async def _count_and_delete(self, partition: Partition, this_round: Round) -> tuple[int, bool]:
-        """Run a step as `step` does, and store what groups miss by it. Or add the partition to those that wait."""
-        step = await self._delete(partition, by_age=this_round.by_age, start_max=0)
-        if step.expired_end <= step.log_start:
+        """Delete some expired batches, and store how many of their records each group has not read.
+
+        Return how many entries were removed, and whether another step is needed.
+
+        A running group may have handled the unread records, but not committed them yet. So in the first pass of `run`
+        (`may_wait`), the partition only goes to `waiting`, with the end of its expired records. The second pass, up to
+        `COMMIT_WAIT_S` later, counts again and deletes up to that end.
+        """
+        step = await self._delete(partition, by_age=this_round.by_age, start_max=PROBE)
+        if step.expired_end <= step.log_start:  # nothing has newly expired, so the probe was an ordinary step
             return step.removed_count, step.needs_more
         end = min(step.expired_end, this_round.waiting.get(partition, step.expired_end))
-        if end <= step.log_start:  # the records that have expired during the wait stay. Only free the memory of others
+        if end <= step.log_start:
+            # The log start has reached the end in `waiting`, and records that expired later stay for the next round.
+            # Only remove the entries before the log start that are still in Redis.
             step = await self._delete(partition, by_age=this_round.by_age, start_max=end)
             return step.removed_count, step.removed_count > 0
 
@@ -185,7 +201,10 @@ class Retention:
         return step.removed_count, step.needs_more
 
     async def _delete(self, partition: Partition, *, by_age: bool, start_max: int) -> Step:
-        """Delete some expired batches before `start_max`. With 0, this changes nothing if any have newly expired."""
+        """Move the log start past expired batches, at most to `start_max`, and remove some entries before it.
+
+        With `PROBE`, nothing is removed if any have newly expired: the result only has their `expired_end`.
+        """
         topic = partition.topic
         keys = partition.keys
         if topic.tiered:

@@ -89,7 +89,11 @@ class UnreadCounter:
         self._has_given_up = False
 
     async def count(self, partition: Partition, start: int, end: int) -> list[UnreadRange]:
-        """Return what each group would miss if the offsets from `start` to before `end` were deleted now."""
+        """Return what each group would miss if the offsets from `start` to before `end` were deleted now.
+
+        After a failure, the result is empty, so that the deletion goes on. After a timeout, or if the groups could not
+        be loaded, all later calls of this round return that at once.
+        """
         if self._has_given_up:
             return []
         try:
@@ -101,7 +105,11 @@ class UnreadCounter:
             return []
 
     async def count_due(self, group: str, names: Collection[TopicPartition]) -> dict[Partition, UnreadRange]:
-        """Return the records that are due for a group in these partitions, whose offsets are about to expire."""
+        """Return the records that are due for a group in these partitions, whose offsets are about to expire.
+
+        They are reported as lost to the group. Left out are stream applications, and partitions whose commit a mirror
+        has copied from Kafka. After a failure, the result has what was counted until then.
+        """
         ranges = {}
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -128,7 +136,11 @@ class UnreadCounter:
         return ranges
 
     async def store(self, partition: Partition, ranges: Sequence[UnreadRange], deleted_end: int) -> None:
-        """Store the results of `count`, after the offsets before `deleted_end` were deleted."""
+        """Store the results of `count`, after the offsets before `deleted_end` were deleted.
+
+        A step may delete less than was counted. Then only the deleted part is stored, with an upper bound of its
+        records.
+        """
         for unread in ranges:
             if deleted_end <= unread.start:
                 continue
@@ -143,6 +155,12 @@ class UnreadCounter:
                 )
 
     async def _count_all(self, partition: Partition, start: int, end: int) -> list[UnreadRange]:
+        """Count the unread records from `start` to before `end`, for each consumer group and each share group.
+
+        A group with retries in this topic counts as at offset 0 if it has no commit there. Of many groups without a
+        subscribed member, each step draws some, and counts for them what earlier steps have deleted, too. Open dead
+        letters are counted only if no consumer group has read to `end`. A count that fails is left out.
+        """
         if self._consumer_groups is None:
             with self._groups.only_looking():
                 self._consumer_groups = await self._other_groups.load_consumer_groups(on_error=_log_failure)
@@ -173,7 +191,11 @@ class UnreadCounter:
     async def _count_dead_letters(
         self, groups: Sequence[str], share_groups: Sequence[str], partition: Partition, start: int, end: int
     ) -> UnreadRange | None:
-        """Count the open dead letters that none of these groups has read. Return None for an ordinary topic."""
+        """Count the open dead letters that none of these groups has read. Return None for an ordinary topic.
+
+        A dead letter is open unless it was resent or dismissed. A commit can also list done records after its offset.
+        Up to `rest_start`, those lists show what is left; from there on, the records are counted in the log.
+        """
         topic = partition.topic
         if topic.name not in self._has_dead_letters:
             self._has_dead_letters[topic.name] = await self._is_dead_letter_topic(partition, range(start, end))
@@ -195,6 +217,10 @@ class UnreadCounter:
         return UnreadRange("", start, end, records, is_exact=not topic.compacted, has_members=False, loss=DEAD_LETTERS)
 
     async def _is_dead_letter_topic(self, partition: Partition, offsets: range) -> bool:
+        """Return whether a topic has a queue's dead jobs, or its newest record in `offsets` has a failure's headers.
+
+        Queues and retry topics never count, although their records can have such headers.
+        """
         topic = partition.topic
         if has_jobs(self._topics, topic.name) or RETRY_TOPIC.fullmatch(topic.name):
             return False
@@ -204,7 +230,15 @@ class UnreadCounter:
         return record is not None and parse_failure(topic, record) is not None
 
     async def _count_uncommitted(self, group: str, partition: Partition, start: int, end: int) -> UnreadRange | None:
-        """Count for a consumer group. Return None if it does not need these records."""
+        """Count the records from `start` to before `end` that a consumer group is not done with.
+
+        Return None if it does not need them: it has read them, reads in Kafka through a mirror, was deleted or renamed,
+        or does not read this partition. The `loss` is LEFT if it has left the topic, UNCOMMITTED if it has no position
+        and may not want the records, and else UNREAD.
+
+        `position.done` has the records that a handler has finished after the committed offset. From `known_end` on,
+        only their keys would show which these are, so the count is not exact.
+        """
         position = await self._load_position(group, partition)  # it may have read on during the round
         start = max(start, position.offset)
         records = await self._count_open(partition, position, start, end)
@@ -220,7 +254,7 @@ class UnreadCounter:
         is_exact = not (depends_on_keys or partition.topic.compacted)
         if lag.not_due == "left":
             return UnreadRange(group, start, end, records, is_exact=is_exact, has_members=False, loss=LEFT)
-        if lag.wanted_from > start:
+        if lag.wanted_from > start:  # as for a consumer without a commit that has begun at the end
             start = lag.wanted_from
             records = await self._count_open(partition, position, start, end)
         has_members = is_subscribed(group_lag.group, partition.topic.name)
@@ -233,7 +267,10 @@ class UnreadCounter:
         return UnreadRange(group, start, end, records, is_exact=is_exact, has_members=has_members, loss=loss)
 
     async def _count_since_commit(self, group: str, partition: Partition, start: int, end: int) -> UnreadRange | None:
-        """Count for a consumer group that earlier steps may have left out, with all offsets that these have deleted."""
+        """Count for a consumer group that earlier steps may have left out, with all offsets that these have deleted.
+
+        Those offsets are gone, so all that the commit does not list as done count as records, and the sum is not exact.
+        """
         unread = await self._count_uncommitted(group, partition, start, end)
         if unread is None:
             return None
@@ -248,7 +285,12 @@ class UnreadCounter:
         return unread._replace(start=first_offset, records=unread.records + deleted_count, is_exact=False)
 
     async def _count_unfinished(self, group: str, partition: Partition, start: int, end: int) -> UnreadRange | None:
-        """Count for a share group. Return None if it does not need these records."""
+        """Count the records from `start` to before `end` that a share group has not finished.
+
+        These are the acquired ones that are still in flight, and the later ones that are not cancelled. Return None if
+        the group has no position here, is past `end`, or was deleted. A member may still finish those that it has
+        locked, so then the count is not exact.
+        """
         share = self._shares.of(partition.topic, partition.name.partition, group)
         state = await share.describe()
         if not 0 <= state.first_offset < end:

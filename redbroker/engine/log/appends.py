@@ -270,6 +270,9 @@ class Appends:
 
         Either all batches of the group have a producer id, or none has. Batches without one are sent to Redis only
         once, because a duplicate could not be detected.
+
+        `_is_quiet` says that the previous group was the only one from its arrival to its reply. `transaction` is the
+        argument of append.lua for batches in a transaction, `NOTE_TIME`, or empty.
         """
         once = group.batches[0][PRODUCER_ID] == NO_PRODUCER
         self._submit_count += 1
@@ -292,7 +295,11 @@ class Appends:
             call.timeout_ms = timeout_ms
 
     async def append_due(self, partition: Partition, copies: int, timeout_ms: int, held: bytes | None) -> int:
-        """Append the delayed records that are due, and return their number. Raises KafkaError."""
+        """Append the delayed records that are due, and return their number. Raises KafkaError.
+
+        `held` is the key with the unfinished records of the caller's share group, if it has one. The script postpones a
+        record whose predecessor with the same unique key is still among them.
+        """
         keys = partition.keys
         unused_outcome_key = keys.state  # the script finds its keys by position
         script_keys: tuple[bytes, ...] = (
@@ -421,8 +428,10 @@ class Appends:
         args = self._build_arguments(partition, call.copies, any_sequence=any_sequence, transaction=call.transaction)
         keys = self._build_keys(call) if call.transaction else partition.append_keys
         args += call.batches
+        # In both cases no earlier call is pending, so sending the batches again would not cure a sequence error.
         is_final = any_sequence or is_retry
         handle_reply = partial(self._handle_reply, call, call_number, is_final, has_waited)
+        # A function that submits another command directly behind this append, so that both share a round trip.
         follower = self.followers.pop(partition.topic.name, None) if self.followers else None
         replicas = None
         if call.copies >= self._waiting_copies_min:
@@ -486,6 +495,7 @@ class Appends:
         partition.pending_calls.discard(call_number)
         self._pending_call_count -= 1
         if not self._pending_call_count and not self._collected:
+            # Nothing is under way now. If only one group came since that was last so, the next one is sent at once.
             self._is_quiet = self._submit_count == 1
             self._submit_count = 0
         if partition in self._out_of_order:
@@ -599,6 +609,9 @@ class Appends:
         """Return the error for a batch that the script has rejected with `error_name`.
 
         If the batch before it may have failed, the error is a retriable one, so that the producer sends both again.
+
+        So is UNKNOWN_PRODUCER_ID: the script returns it only if the call has not allowed a new producer to begin with
+        any sequence, because an earlier batch could still follow.
         """
         partition = call.partition
         follows_failed = error_name in SEQUENCE_ERRORS and self._may_follow_failed(call, call_number)

@@ -42,7 +42,10 @@ class CommittedTransactions:
         self.doubtful: set[CommittedTransaction] = set()
 
     def note_epoch_end(self, end_offset: int) -> None:
-        """Doubt the last transaction of each producer in a leader epoch that has ended at this offset."""
+        """Doubt the last transaction of each producer in a leader epoch that has ended at this offset.
+
+        Its records are in the log, but its marker may be lost. `LostWrites` reads those in `doubtful` to find out.
+        """
         kept = [transaction for transaction in self.latest if transaction.offsets.stop <= end_offset]
         last_by_producer = {transaction.producer.id: transaction for transaction in kept}
         self.doubtful.update(last_by_producer.values())

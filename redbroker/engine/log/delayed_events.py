@@ -162,7 +162,11 @@ class DelayedEvents:
         return WaitingEvents(partition, count, overdue_count, due_ms if count else None, overdue_ms, undecided_count)
 
     async def _mark(self, topic: Topic) -> None:
-        """Make sure that movers watch a topic. A mark of another process may not be on the replicas yet."""
+        """Mark a topic, so that movers watch it. The mark of another process may not be on the replicas yet.
+
+        The mark is the topic's `has_delayed_events`, and movers are the tasks that append due events. So each process
+        stores the mark once itself, even if it sees it already.
+        """
         if self._is_marked(topic):
             return
         async with self._marking:
@@ -186,7 +190,12 @@ class DelayedEvents:
         transaction: str = "",
         name: str = "",
     ) -> None:
-        """Run store_events.lua, and watch for a loss. If the log of the partition is missing, create it first."""
+        """Run store_events.lua, and watch for a loss. If the log of the partition is missing, create it first.
+
+        `transaction` is `<producer id> <number>` and `name` the transactional id; both are empty outside a transaction.
+        The script returns the number of the sender's previous call. It is remembered with `number`, so that
+        `LostWrites` can look the calls up after a failover, and warn if events are missing.
+        """
         args: list[Argument] = [
             partition.topic.hex,
             copies,

@@ -100,7 +100,7 @@ class Follower(Waiter):
         has_lost_records = min(self.gained.values(), default=0) < 0
         if has_lost_records:
             for reading in self._readings:
-                reading.partition.subscription = 0  # the handler must not use the cached state either
+                reading.partition.subscription = 0  # so the caller's next read asks Redis, too
         is_enough = len(results) == len(self._readings) and sum([result.nbytes for result in results]) >= bytes_min
         try:
             self._done(results if is_enough and not has_lost_records else None)

@@ -341,7 +341,11 @@ class Log:
     async def _read_up_to(
         self, max_bytes: int, reads: Sequence[Read], allow_cached: bool, after_wait: bool, allow_arriving: bool
     ) -> list[ReadResult | KafkaError]:
-        """Read each partition up to its known high watermark, and all together up to `max_bytes`. See `read`."""
+        """Read each partition up to its known high watermark, and all together up to `max_bytes`.
+
+        A round takes as many partitions as are expected to fit, but at least one. Once no bytes are left, it takes all
+        the others, which return only their state. `read` explains the three flags.
+        """
         results: list[ReadResult | KafkaError] = []
         bytes_left = max_bytes
         bucket_bytes = 0
@@ -427,6 +431,8 @@ class Log:
 
         Call it after a `wait` for `read`, whose `last_result` had no records. The cached state of the log advances as
         in a read.
+
+        With replicas the result is None, because a batch is published before they have confirmed it.
         """
         partition = self.partitions.get(read.topic, read.partition)
         message = self._notifications.get_batch(partition.keys.tail)
@@ -562,7 +568,7 @@ class Log:
         state_keys = [key_patterns[topic.name] % index for topic, index in partitions]
         topic_ids = [topic.hex for topic, _ in partitions]
         try:
-            if self._storage.mixes_slots and len(state_keys) >= STEP_LOGS:
+            if self._storage.mixes_slots and len(state_keys) >= STEP_LOGS:  # one script may read them all
                 epochs = await self._storage.run(script("read_leader_epochs"), state_keys, topic_ids, fail_fast=True)
             elif state_keys and not self._storage.service:  # `service`: a hosted Redis that restricts INFO
                 epochs = await self._read_stored_epochs(state_keys, topic_ids)

@@ -100,7 +100,11 @@ class LossWatch:
         partition.seen_start = start_offset
 
     def note_commit(self, partition: Partition, epoch: int, offset: int, commit_ms: int) -> None:
-        """Remember that a group has read up to `offset` in this leader epoch. If that is over, check the commit."""
+        """Remember that a group has read up to `offset` in this leader epoch. If that is over, check the commit.
+
+        A commit proves that the log once reached that offset. One in the epoch that this process has last seen is
+        ignored. One in a newer epoch is checked later, when `note_end` sees that epoch end.
+        """
         commits = partition.seen_commits
         known = commits.get(epoch)
         if epoch == partition.seen_epoch or (known is not None and known.end_offset >= offset):
@@ -132,7 +136,10 @@ class LossWatch:
     # --- inside --------------------------------------------------------------------------------------------------
 
     def _suspect(self, partition: Partition, sighting: Sighting) -> None:
-        """Let the background task check whether the records of a sighting still exist."""
+        """Let the background task check whether the records of a sighting still exist.
+
+        A sighting is a run of offsets that a log is known to have had in one leader epoch.
+        """
         has_records = sighting.end_offset > sighting.start_offset
         if self._is_closed or not has_records or len(self._unchecked) >= PARTITIONS_CACHED_MAX:
             return
@@ -163,7 +170,11 @@ class LossWatch:
         return has_succeeded
 
     def _store_again(self, names: set[TopicPartition]) -> None:
-        """Queue the earlier losses of these partitions again: if Redis has gone back, it has lost their entries."""
+        """Queue the earlier losses of these partitions again: if Redis has gone back, it has lost their entries.
+
+        They are partitions with a new leader epoch, or whose topic has vanished. The next `Losses.add` writes all of
+        `_unstored`, also those that Redis still has.
+        """
         stored = list(self._stored)
         self._stored.clear()
         for loss in stored:
@@ -173,7 +184,12 @@ class LossWatch:
                 self._stored.append(loss)
 
     async def _check(self, suspicion: Suspicion) -> bool:
-        """Check one suspicion, and log its loss. Return False if Redis has failed, and it must be checked again."""
+        """Check one suspicion, and log its loss. Return False if Redis has failed, and it must be checked again.
+
+        A suspicion is a partition, and offsets that it had in an earlier leader epoch. If they include records of this
+        process, `LostWrites` logs an error, so this logs only at DEBUG. The exception is a gap (missing records, but no
+        offset is used again), which `LostWrites` cannot see.
+        """
         partition, sighting = suspicion
         is_gap = False
         try:
@@ -190,7 +206,7 @@ class LossWatch:
             self._unstored.append(loss)
             is_own_loss = self.is_own_loss(partition.topic.id, partition.name.partition, sighting.epoch, loss.offset)
             log.log(
-                logging.DEBUG if is_own_loss and not is_gap else logging.WARNING,  # a sender does not see a gap
+                logging.DEBUG if is_own_loss and not is_gap else logging.WARNING,
                 "%s: Redis has lost at least %s, from offset %d on. `redbroker doctor` shows all known losses.",
                 partition.name,
                 format_count(loss.records, "record"),
@@ -202,6 +218,9 @@ class LossWatch:
         """Return the loss if the records of a sighting's leader epoch end before those that were seen.
 
         Also return whether they leave a gap before the next epoch, which a truncation does not.
+
+        The sighting has the offsets that were seen. A gap means that the log lacks entries before the stored end of the
+        epoch, as after a failover during a move of slots.
         """
         epoch_end = await self._load_epoch_end(partition, sighting.epoch)
         end_offset = epoch_end.end_offset
@@ -216,7 +235,11 @@ class LossWatch:
         return await self._build_loss(partition, sighting, offset, end_offset), offset < end_offset
 
     async def _build_loss(self, partition: Partition, sighting: Sighting, offset: int, end_offset: int) -> Loss | None:
-        """Return the loss from `offset` on, in an epoch that ends at `end_offset`; None if it is unproved or known."""
+        """Return the loss from `offset` on, in an epoch that ends at `end_offset`; None if it is unproved or known.
+
+        The sighting has the offsets that were seen; its `commit_ms` is -1 unless they are known from a group's commit.
+        The time of the loss is the start of the next leader epoch, whose number counts seconds.
+        """
         key = partition.keys.epochs
         next_epochs = await self._storage.call(key, "ZRANGE", key, end_offset, end_offset, "BYSCORE")
         if not next_epochs:  # the epoch has not ended: a client has committed an offset that never existed

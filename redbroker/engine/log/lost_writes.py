@@ -133,7 +133,11 @@ class LostWrites:
         return written
 
     async def watch_epoch(self, topic: Topic, partition: int) -> WrittenPartition:
-        """Like `watch`, but first try to read the leader epoch if it is unknown: a delayed job does not return it."""
+        """Check a partition from now on, and return the object in which its writers note their delayed records.
+
+        Storing those returns no leader epoch, so this first tries to read it. Otherwise a failover before the first
+        check would not show. `failures` begins to note restarts and failovers of the masters, too.
+        """
         written = self.watch(topic, partition)
         if self.failures is not None:
             await self.failures.watch()
@@ -144,7 +148,10 @@ class LostWrites:
         return written
 
     def watch_transaction(self, topic: Topic, partition: int, transaction: CommittedTransaction) -> None:
-        """Check from now on that a transaction stays committed in a partition."""
+        """Check from now on that a transaction stays committed in a partition.
+
+        Without `_asks_masters` (through `kafka://`), `_get_leader` returns the leader epoch in the metadata.
+        """
         written = self.watch(topic, partition)
         written.transactions.latest.append(transaction)
         leader = self._get_leader(topic, partition)
@@ -152,7 +159,11 @@ class LostWrites:
             written.leader_epoch = leader  # so that the first check already notices a new epoch
 
     def note_vanished(self, topic: Topic) -> None:
-        """Log and count the records of a topic that is gone, because Redis has gone back to before its creation."""
+        """Log and count the records of a topic that is gone, because Redis has gone back to before its creation.
+
+        Losses that a check has found earlier are reported first. Then all other offsets up to the end of this process's
+        records count as lost.
+        """
         for partition in range(topic.partitions):
             written = self._partitions.pop((topic.id, partition), None)
             if written is None:
@@ -168,6 +179,7 @@ class LostWrites:
         )
 
     async def _poll(self) -> None:
+        """Run one regular check. If it finds a new leader epoch, also check the other partitions of that master."""
         async with self._check_lock:
             began_s = asyncio.get_running_loop().time()
             targets = self._choose_targets()
@@ -198,6 +210,10 @@ class LostWrites:
         """Return the partitions that need a check, and of each master the one whose check is the oldest.
 
         If that one still has its epoch, the master has not restarted since any of the other checks.
+
+        A `leader` is the partition's Redis master, or through `kafka://` (no `_asks_masters`) its leader epoch.
+        `_changed_leaders` are masters on which the last check found a new epoch, so all their partitions are checked.
+        An idle process that was checked since its last use adds no oldest one: a restart or failover wakes it.
         """
         now_s = asyncio.get_running_loop().time()
         targets = self._list_targets(self._partitions)
@@ -217,7 +233,11 @@ class LostWrites:
         return chosen
 
     async def _check(self, targets: list[Target]) -> bool:
-        """Report the losses of these partitions, and return whether all have responded."""
+        """Report the losses of these partitions, and return whether all have responded.
+
+        It looks for three kinds: records after the end of their leader epoch, delayed records that are missing, and
+        committed transactions that are aborted now.
+        """
         try:
             have_responded = await self._compare(targets)
             for target in targets:
@@ -237,6 +257,10 @@ class LostWrites:
         """Note the records after the end of each remembered epoch as lost, and return whether all have responded.
 
         Raises KafkaError.
+
+        `end_by_epoch` has where this process's records end in each leader epoch. An end of 0 compares nothing, and only
+        asks whether the epoch is over. If it is, the partition's last transactions and its delayed records may be
+        marked for the look-ups that follow in `_check`. `rewind_count` grows if an append proves a loss meanwhile.
         """
         began_s = asyncio.get_running_loop().time()
         queries: list[tuple[Topic, int, int]] = []
@@ -276,6 +300,9 @@ class LostWrites:
         """Note each transaction as lost that is aborted now, and return whether all are decided. Raises KafkaError.
 
         One that cannot be read, as without the permission, counts as committed.
+
+        `doubtful` has committed transactions whose marker a failover may have lost. A skipped one stays there for the
+        next check.
         """
         doubtful = target.written.transactions.doubtful
         for transaction in list(doubtful):
@@ -307,9 +334,11 @@ class LostWrites:
         return math.inf
 
     def _note_epoch(self, target: Target, epoch: int, began_s: float, failed_s: float) -> None:
-        """Remember a partition's current epoch. If it is new, suspect its master, and doubt its delayed jobs.
+        """Remember a partition's current leader epoch, which a check that began at `began_s` has read.
 
-        They are safe if the last failure of a master, at `failed_s`, was before the last check: their slot has moved.
+        A new epoch lets the next check ask all partitions of that master. It also marks the delayed records as
+        `are_doubtful`, so that they are looked up. That is needless if the last failure of a master, at `failed_s`, was
+        before the last check: then only their slot has moved.
         """
         written = target.written
         has_changed = written.leader_epoch not in (epoch, UNKNOWN_EPOCH)

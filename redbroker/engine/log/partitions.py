@@ -363,7 +363,11 @@ class Partitions:
             )
 
     async def drop(self, topic: Topic, partition_index: int) -> None:
-        """Delete the log, unless it belongs to a newer topic with the same name."""
+        """Delete the log, unless it belongs to a newer topic with the same name.
+
+        A marker stays for `DROPPED_MARKER_MS`, so that a process that has missed the deletion cannot open the log
+        again.
+        """
         keys = self.get(topic, partition_index).keys
         log_keys = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
         await run_with_share_keys(

@@ -223,6 +223,9 @@ class PartitionRead:
 
         Memory is used without asking Redis only for `PROVEN_S` after an append, whose reply has shown the current state
         of the log.
+
+        Redis must also be asked while a transaction is open, and if the client has another leader epoch, for which it
+        gets an error.
         """
         partition = self.partition
         recent = self._recent
@@ -301,17 +304,22 @@ class PartitionRead:
     def send(self, notifications: Notifications) -> None:
         """Send the requests of one round: the state of the log and, if needed, aborted transactions and records.
 
-        No records are requested if they are in memory or in the bucket, if the reader is at the end of the log, or if
-        it has stopped at an open transaction. They are also not requested if the leader epoch of the offset is unknown,
-        which happens if another read has found a new epoch since `load_epochs`.
+        No records are requested if they are in memory or in the bucket, if there is no room for them, if the offset is
+        negative or at the end of the log, or if the reader has stopped at an open transaction. Nor are they if the
+        leader epoch of the offset is unknown, because another read has found a new epoch since `load_epochs`.
+
+        With `_needs_more_aborted`, the last round could return no records, because the aborted transactions among them
+        were not all loaded. This round then requests only a larger page of those.
         """
         partition = self.partition
         epoch = (partition.leader_epoch, partition.epoch_start_offset)
         if self._batches and epoch != self._round_epoch:
-            self._restart()
+            self._restart()  # a failover may have replaced the batches of earlier rounds
         self._round_epoch = epoch
         is_held_up = self.read.committed and 0 <= partition.first_open_offset <= self._offset
         at_end = self._is_at_end(notifications) or is_held_up
+        # `receive` stores this number in the partition. While it stays the same, no notification since this request was
+        # lost, and readers at the end need not ask Redis.
         self._subscription = notifications.get_subscription(partition.keys.tail)
         self._state_reply = self._partitions.request_state(partition, fail_fast=True)
         self._entries_reply: asyncio.Future[Any] | None = None
@@ -327,7 +335,9 @@ class PartitionRead:
         if not self._needs_more_aborted:
             nbytes = self._max_bytes - self._nbytes
             if partition.batch_bytes >= LARGE_BYTES and not self._batches:
-                nbytes = max(1, nbytes - partition.batch_bytes)  # do not read a large batch that will not fit
+                # The request returns one batch more than fit into `nbytes`. Do not read a large one in vain. A later
+                # round needs no such cut: `_add_entries` allows one only if another large batch seems to fit.
+                nbytes = max(1, nbytes - partition.batch_bytes)
             self._entries_reply = self._partitions.request_entries(partition, self._offset, nbytes, fail_fast=True)
 
     async def receive(self) -> ReadResult | KafkaError | None:
@@ -339,6 +349,7 @@ class PartitionRead:
             entries = await self._entries_reply if self._entries_reply is not None else None
             if error is not None:
                 return error
+            # The cached state is valid as long as the pub/sub subscription lasts that was active before `send`.
             self.partition.subscription = self._subscription
             return self._evaluate_round(state, aborted_page, entries)
         except KafkaError as error:
@@ -390,6 +401,9 @@ class PartitionRead:
         """Add the stream entries before `end_offset` that fit. Return the result, or None for another round.
 
         If two rounds find no entry although there should be records, return the error that the log is lost.
+
+        `end_offset` is where the readable records end. For read_committed it is below the last stable offset if later
+        aborted transactions are not loaded yet; `_needs_more_aborted` lets the next round load them.
         """
         if not entries and not self._batches and self._offset < end_offset:
             if self._found_no_entry:
@@ -510,6 +524,7 @@ class PartitionRead:
             self._offset = next_offset
         free_bytes = self._max_bytes - self._nbytes
         last_batch_bytes = len(self._batches[-1].batch) if self._batches else 0
+        # The next batch probably has the size of the last one. If that is large and would not fit, do not read it.
         return free_bytes <= 0 or (last_batch_bytes >= LARGE_BYTES and last_batch_bytes > free_bytes)
 
     def _select_aborted(self) -> list[AbortedTransaction] | None:

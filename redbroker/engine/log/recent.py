@@ -147,6 +147,7 @@ class RecentRecords:
         """
         size = len(batches[0]) if len(batches) == 1 else sum(map(len, batches))
         if len(batches) > 1 and max(map(len, batches)) >= LARGE_BYTES:
+            # A large batch gets a buffer of its own, so these are added one by one.
             for batch in batches:
                 self.add(recent, epoch, base_offset, [batch])
                 base_offset += read_header(batch).last_offset_delta + 1
@@ -162,7 +163,7 @@ class RecentRecords:
             self._add_small(recent, epoch, base_offset, batches, size)
         attributes = batches[0][ATTRIBUTES_AT + 1]  # the low byte has these flags
         if attributes & (TRANSACTIONAL | CONTROL):
-            recent.transactional_end = recent.end
+            recent.transactional_end = recent.end  # readers take only later records from the cache
         # The reply of this append has shown the state of the log, so for a moment readers need not ask Redis.
         recent.proven_offset = base_offset
         recent.proven_s = self._loop.time()

@@ -44,7 +44,11 @@ class StoredEvents:
         return not self._calls
 
     def add(self, sender: int, number: int, previous_number: int, wait_s: float) -> None:
-        """Remember a call that has found `previous_number` in Redis, and whose last event is due in `wait_s`."""
+        """Remember a call that has found `previous_number` in Redis, and whose last event is due in `wait_s`.
+
+        `previous_number` is that of the sender's last call that Redis knew. If it is lower than the one remembered
+        here, a call may be lost, and `_gap_s` makes `are_stored` return False.
+        """
         now_s = asyncio.get_running_loop().time()
         self._last_due_s = max(self._last_due_s, now_s + wait_s)
         last_call = self._calls.get(sender)
@@ -58,7 +62,12 @@ class StoredEvents:
         return self.are_doubtful or self._last_due_s < now_s or len(self._calls) > SENDERS_BEFORE_CHECK
 
     def forget_needless(self, checked_s: float) -> None:
-        """Forget all calls if their events are due. Otherwise the newest before `checked_s` stands for the earlier."""
+        """Forget the calls that need no look-up after a failover. Redis must have had all events at `checked_s`.
+
+        If all events were due by then, that is all calls. Otherwise, of the calls that ended before it, only the newest
+        is kept: Redis loses its latest writes first, so that one stands for the earlier ones. A call that did not find
+        its predecessor (`_gap_s`) before that time was a false alarm.
+        """
         if self._gap_s < checked_s:
             self._gap_s = -math.inf
         if self._last_due_s < checked_s:
@@ -68,7 +77,10 @@ class StoredEvents:
         self._calls = {sender: call for sender, call in self._calls.items() if call.ended_s >= newest_s}
 
     async def are_stored(self) -> bool:
-        """Ask Redis, and return whether it is certain that it has all events. Raises KafkaError."""
+        """Ask Redis, and return whether it is certain that it has all events. Raises KafkaError.
+
+        It has them if it knows the last call of each sender, and no call has missed its predecessor (`_gap_s`).
+        """
         calls = dict(self._calls)
         fields = [f"before sender {sender:016x}" for sender in calls]
         entries = await self._storage.call(self._producers_key, "HMGET", self._producers_key, *fields)

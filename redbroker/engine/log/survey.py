@@ -56,6 +56,9 @@ class LogSurvey:
         """Find the partitions of retry topics that need no read. Call it first, in a report about all `topics`.
 
         `process_count` is the number of processes that each report a part of them.
+
+        Those that never had a record get the status `UNWRITTEN`. `read_count` lets the search decide whether it costs
+        less than reading them all.
         """
         self.retry_topics = recognise_retry_topics(topics, groups)
         retry_topics = [topics[name] for name in self.retry_topics if not topics[name].tiered]
@@ -75,7 +78,12 @@ class LogSurvey:
     async def load_extents(
         self, partitions: Mapping[tuple[Topic, int], Reached]
     ) -> dict[tuple[Topic, int], Extent | KafkaError]:
-        """Return the extent of each log, and show it to the loss watch. It does not wait for a master that hangs."""
+        """Return the readable offsets and the leader epoch of each log. It does not wait for a master that hangs.
+
+        Each partition comes with the offset and epoch that it is known to have reached. Usually its stored status is
+        enough. If that is missing, unconfirmed or behind what is known, the costlier `Log.bounds` is asked, which also
+        repairs the log. The loss watch compares the ends with earlier ones, to notice lost records.
+        """
         extents: dict[tuple[Topic, int], Extent | KafkaError] = {}
         for chunk in split_into_chunks(list(partitions), AT_ONCE):
             await self._read_missing(chunk)

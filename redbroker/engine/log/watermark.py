@@ -160,6 +160,8 @@ class Watermark:
 
         Return the offset that applies to `state`, and the bytes written up to there. A state from an older leader epoch
         changes nothing.
+
+        `partition.watermark_epoch` is the leader epoch of the known high watermark, or 0 before the first one.
         """
         if state.confirmed:
             offset, written = map(int, state.confirmed.split()[:2])

@@ -90,6 +90,9 @@ class WrittenPartition:
         """Remember a batch of `count` records. `earlier_end` is where a batch ends that was stored before it.
 
         Offsets only grow. So a batch that begins before `earlier_end` proves a loss, whatever the leader epochs are.
+
+        `write_count` shows the next check that there were writes. `other_end` is where the records end that are not
+        known to be sent again after a loss, as those in `outputs` can be.
         """
         ends = self.end_by_epoch
         epoch = appended.leader_epoch
@@ -106,7 +109,12 @@ class WrittenPartition:
                 del ends[min(ends)]
 
     def note_output(self, appended: Appended, header: BatchHeader) -> None:
-        """Remember a batch of a stream task. If the task has sent it before, the earlier copy is no longer needed."""
+        """Remember a batch of a stream task. If the task has sent it before, the earlier copy is no longer needed.
+
+        `outputs` has the last place of each recent batch, by the hash of its header, so that a check does not report a
+        lost batch that was stored again. `other_end` is where all batches end that are not in `outputs`. So it must not
+        grow by this batch, as `note_stored` lets it, but by one that leaves `outputs`.
+        """
         other_end = self.other_end
         self.note_stored(appended, header.count)
         if appended.base_offset >= 0:
@@ -117,7 +125,12 @@ class WrittenPartition:
         self.other_end = other_end
 
     def compare(self, epoch: int, end: int, log_end: EpochEnd) -> None:
-        """Note a loss if an epoch ends in the log before `end`, which was its entry when the log was asked."""
+        """Note a loss if a leader epoch ends in the log before `end`, where this process's records ended in it.
+
+        `log_end` is the log's reply for that epoch; its offset is -1 if that is unknown. Batches that a stream task has
+        stored again go only to `losses`, and are not reported. The surviving records are then watched under the current
+        epoch.
+        """
         ends = self.end_by_epoch
         if ends.get(epoch, 0) < end:  # it was removed meanwhile, because of `EPOCHS_MAX`
             return

@@ -99,7 +99,12 @@ class DeadLetters:
             log.exception("Group %r: copying dead letters of %s failed", share.group, partition_name)
 
     async def _find_target(self, group: str, settings: Settings, may_write: MayWrite) -> Topic | str:
-        """Return the topic for the group's dead letters, or why it has none. Raises KafkaError if they must wait."""
+        """Return the topic for the group's dead letters, or why it has none. Raises KafkaError if they must wait.
+
+        Two configs can name it: Kafka's `errors.deadletterqueue.topic.name`, and a job queue's `queue.dlq`. The second
+        counts only if the client may write to it, and it is trusted: not named by a client without a permission on it.
+        If both can be used, the queue's wins, unless an operator has chosen Kafka's.
+        """
         configs = self._topics.configs.get_group_configs(group)
         name = configs.get(DLQ)
         kafka_target = await self._find_kafka_target(group, settings)
@@ -154,6 +159,9 @@ class DeadLetters:
 
         With `with_records`, they contain the key, value and headers of the original records. Otherwise they only say
         where those are.
+
+        In a job queue, cancelled jobs get no dead letter. Its records are always read, because they are needed to
+        recognise these.
         """
         is_queue = self._topics.configs.is_queue(share.group)
         offset = dead_range.first_offset

@@ -276,7 +276,10 @@ class Delayed:
         return count_reply(batch)
 
     async def load_due_ms(self, location: RecordLocation) -> float | None:
-        """Return when a waiting record is due, or when it is checked next if it is a follower; else None."""
+        """Return when a waiting record is due, or None if Redis has no time for it.
+
+        If it waits for the end of another record with its unique key, this is the time of its next check.
+        """
         key = self._partition_keys(location.topic, location.partition).delayed
         score = await self._storage.call(key, "ZSCORE", key, location.id + location.unique)
         return None if score is None else float(score)
@@ -286,7 +289,11 @@ class Delayed:
     ) -> bool:
         """Record that a member begins to handle a record with a unique key. Return False if it was cancelled.
 
-        Only in that case, or with `durable`, does it wait for replicas, as `Results.begin` does.
+        From then on, the record cannot be cancelled while it is locked. With `unique`, that is noted only if the record
+        still has this key; "" says that the member does not run it.
+
+        Only with `durable` does it always wait for replicas. Otherwise just a cancelled record repeats the call with
+        that wait, so that it is skipped only if a failover cannot undo its cancellation.
         """
         key = build_partition_keys(self._prefix, topic.name, partition).unique
         unique_argument = "" if unique is None else f"={unique}"

@@ -281,6 +281,9 @@ class ShareReader:
         """Update what `unread` and `oldest_ms` report, without locking records.
 
         Call it while the member does not `read`. A partition that cannot be loaded keeps its old values.
+
+        With firm locks (`firm_from`), a time in which no member calls `acquire` looks like an outage, and locks do not
+        run out in it. So partitions with records in flight get a call that asks for no record.
         """
         sources = [self._get_source(topic, partition) for topic, partition in partitions]
         states = await asyncio.gather(*(source.share.describe() for source in sources), return_exceptions=True)
@@ -492,6 +495,10 @@ class ShareReader:
 
         New records are normally read before they are locked. If notifications show that they are few, the read and the
         lock share one round trip. An error of the read is returned if there is nothing to deliver.
+
+        `source` is shared by the members in this process. Its `new_span` has batches that were read but not locked, and
+        `has_overflow` says that the last delivery had to return records that did not fit. The script locks records that
+        are due again, and new ones before `end`; so an `end` of 0 locks no new ones.
         """
         # Other members of this process are asking for all new records already. Wait to see whether some are left.
         while source.requested_count and source.new_count <= source.requested_count:
@@ -514,6 +521,7 @@ class ShareReader:
         if in_one_trip and whole and self._count_notified_records(source) > max_records:
             in_one_trip = False  # to stop at the end of a batch, the batches must be read first
         needs_read = (source.new_count or self._count_notified_bytes(source)) and not source.new_span.batches
+        # This call answers the notifications so far. `_is_due` reacts only to counters beyond the `seen_` ones.
         source.seen_tail_counter = self._shares.notifications.get_counter(source.share.partition.keys.tail)
         if needs_read and not in_one_trip:  # another member has used the records that were read, or more have arrived
             await read()
@@ -555,7 +563,7 @@ class ShareReader:
         if acquired.ranges:
             source.misses = 0
         elif expects_records:
-            source.misses += 1
+            source.misses += 1  # `wait` then lets other processes go first
         source.next_offset = acquired.next_offset
         span, remaining_span = span.split_at(acquired.next_offset)
         source.new_span = remaining_span if self._keep else EMPTY_SPAN
@@ -580,6 +588,9 @@ class ShareReader:
         record that this process knew.
 
         Call this before updating `source.next_offset`: it compares the reply with the old position.
+
+        With `new_first`, the partition is always asked again at once: the request may have skipped records that are due
+        again.
         """
         if acquired.delayed_ms >= 0:
             source.append_due_s = max(source.append_retry_s, sent_s + acquired.delayed_ms / 1000)

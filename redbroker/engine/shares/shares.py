@@ -548,7 +548,8 @@ class Shares:
         reply, acked = await self.storage.run_acked(
             script(operation, folder), keys, args, replicas=replicas, timeout_ms=self.timeout_ms
         )
-        if isinstance(reply, list) and reply[:1] == [b"unannounced"]:  # see lua/lib/delayed.lua
+        # The script could not notify the members on these channels, because the call did not name them as keys.
+        if isinstance(reply, list) and reply[:1] == [b"unannounced"]:
             _, channels, reply = reply
             with contextlib.suppress(KafkaError):  # members also ask every few seconds
                 await self.storage.run(script("wake_members"), tuple(channels), ())

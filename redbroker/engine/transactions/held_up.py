@@ -108,7 +108,11 @@ class HeldUp:
         return overdue
 
     def _take_due_written(self) -> list[Partition]:
-        """Begin to watch newly written partitions. Return those whose check is due, and schedule their next one."""
+        """Begin to watch newly written partitions. Return those whose check is due, and schedule their next one.
+
+        These are the partitions to which this process has written in transactions. `_next_check_s` is in the order of
+        its times, so a rescheduled partition is moved to its end.
+        """
         now_s = self._loop.time()
         written = self._partitions.written_in_transactions
         self._partitions.written_in_transactions = set()

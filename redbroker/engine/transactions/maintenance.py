@@ -72,7 +72,10 @@ class Maintenance:
             self._checks.cancel()
 
     async def run_round(self) -> None:
-        """Begin to check every transactional id that is due. If one master is slow, the others do not wait for it."""
+        """Begin to check every transactional id that is due. If one master is slow, the others do not wait for it.
+
+        It first reads the list of ids again, if the workers have changed or `REFRESH_S` has passed.
+        """
         now_s = self._loop.time()
         live_workers = self._workers.live()
         if live_workers is not self._live_workers or now_s >= self._refresh_s:

@@ -459,7 +459,11 @@ class Transactions:
         return bytes(version), value
 
     async def _load(self, cached: CachedTransaction) -> bool:
-        """Read a transaction unless the cached one is up to date. Returns whether it has changed."""
+        """Read a transaction unless the cached one is up to date. Returns whether it has changed.
+
+        `changed_by_others` lets `_mark_complete` store its state at once. If Redis has gone back to before the cached
+        transaction, this begins to abort that one.
+        """
         version, value = await self._read(cached.key, cached.version or b"", certain=True)
         if version == cached.version:
             return False
@@ -477,6 +481,9 @@ class Transactions:
 
         Its writes can still reach their partitions, and no stored state would ever end it there. Its markers need no
         stored outcome, because no process can commit it any more.
+
+        If the stored state still accepts its producer, an abort replaces that state in the cache and fences the
+        producer. Otherwise only the abort markers are written.
         """
         aborted = abort_lost(lost, cached.transaction, self._new_producer_id())
         if aborted is None:
