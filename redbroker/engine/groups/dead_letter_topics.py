@@ -56,6 +56,7 @@ async def load_newest_record(storage: Storage, log: Log, partition: Partition, o
         [(entry_id, (_, batch, *_))] = entries
         for record in decode_records(batch):
             return record
+        # The batch had no record, as a transaction marker. Go on with the entry before it.
         last_id = b"(" + entry_id
     if topic.tiered and USUAL_DEAD_LETTER_TOPIC.search(topic.name):
         for offset in reversed(offsets[-MARKERS_MAX:]):
@@ -80,7 +81,10 @@ def decode_records(batch: bytes | memoryview, base_offset: int = 0) -> Iterator[
 
 
 def parse_failure(topic: Topic, record: Record) -> Failure | None:
-    """Return what the headers of a dead letter say (`client/failure_headers.py`), or None for another record."""
+    """Return what the headers of a dead letter say (`client/failure_headers.py`), or None for another record.
+
+    A dead letter that was sent back to the topic it came from keeps these headers, but is an ordinary record again.
+    """
     headers = {name: bytes(value or b"").decode(errors="replace") for name, value in record.headers}
     if KAFKA_PREFIX + "topic" in headers:  # from a share group of Kafka
         origin = headers[KAFKA_PREFIX + "topic"]

@@ -95,7 +95,11 @@ class DeletedUnread:
         await self._storage.run(script("add_unread"), self._keys, args)
 
     async def load(self, now_ms: int) -> list[MissedRecords]:
-        """Return the counts that have not ended. Raises KafkaError."""
+        """Return how many records each group has lost in each topic, and in which way. Raises KafkaError.
+
+        A count is left out if its last loss is older than `KEEP_MS`, or if its topic was deleted, also if another topic
+        has that name now.
+        """
         counts = []
         for field, report in (await self._activity.read_cluster_reports("unread")).items():
             group, topic_name, loss = _parse_field(field)
@@ -119,12 +123,16 @@ class DeletedUnread:
         return counts
 
     async def forget(self, group: str, topics: Collection[str] | None) -> None:
-        """Delete the counts of a group in these topics, or in all. If that fails, they can still be dismissed."""
+        """Delete the counts of the records that a group has lost unread in these topics, or in all.
+
+        An error is ignored, because a user can still dismiss the counts.
+        """
         _, times_key = self._keys
         with contextlib.suppress(KafkaError):
             for field in await self._storage.call(times_key, "ZRANGE", times_key, 0, -1):
                 owner, topic, loss = _parse_field(field.decode())
                 if owner == group and (topics is None or topic in topics):
+                    # An empty report deletes the stored one.
                     await self._activity.store_cluster_report("unread", group, f"{topic} {loss}", b"")
 
 

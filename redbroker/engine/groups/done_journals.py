@@ -23,9 +23,11 @@ class DoneJournals:
         self._key_prefix = key_prefix
 
     async def append(self, group: str, partition: TopicPartition, name: str, index: int, entry: bytes) -> bool:
-        """Store entry number `index` of a journal. Return False if it cannot follow the stored ones.
+        """Store entry number `index` of the journal `name`. Return False if the caller must begin a new journal.
 
-        The first entry begins a journal, and deletes old ones of the partition that no commit names.
+        A journal lists which records after the committed offset are done, and a commit refers to it by name. An entry
+        is refused if an earlier one is missing, another one has its index, or the journal would be too large. The first
+        entry begins a journal, and deletes old ones of the partition that no commit names.
         """
         keys = self._find_keys(group, name)
         if not 0 <= index < ENTRIES_MAX:

@@ -61,19 +61,23 @@ class EvidenceLoader:
         self._evidence: dict[tuple[str, TopicPartition], Evidence] = {}
 
     async def load(self) -> dict[tuple[str, TopicPartition], Evidence]:
-        """Return the evidence by group and partition, where there is some."""
+        """Return the reasons why records of a lag may not wait for their group now, by group and partition.
+
+        A partition without such evidence is left out. So is evidence that cannot be loaded within `WAIT_S`.
+        """
         for name, group_lag in self._group_lags.items():
             if self._topics.configs.is_paused(name):
                 for partition in group_lag.partitions:
                     self._add(name, partition, is_paused=True)
         loads = (self._add_renames, self._add_left_topics, self._add_first_positions)
-        await asyncio.gather(self._add_notes_and_retries(), *map(_try_in_time, loads))
+        await asyncio.gather(self._add_unfinished_and_retries(), *map(_try_in_time, loads))
         return self._evidence
 
     def _add(self, name: str, partition: TopicPartition, **fields: Any) -> None:
         self._evidence[name, partition] = self._evidence.get((name, partition), NO_EVIDENCE)._replace(**fields)
 
     async def _add_renames(self) -> None:
+        """Add the new name of a renamed group, for the partitions that no member reads under the old name."""
         unowned = [(name, key) for name, group_lag in self._group_lags.items() for key in _list_unowned(group_lag)]
         if not unowned:
             return
@@ -83,6 +87,10 @@ class EvidenceLoader:
                 self._add(name, partition, renamed_to=new_name)
 
     async def _add_left_topics(self) -> None:
+        """Mark the topics that a group has left: a new version of its service no longer subscribes to them.
+
+        A topic is not marked while a running or failed app of the SDK reports a handler for it in this group.
+        """
         candidates = []
         for name, group_lag in self._group_lags.items():
             if left_topics := find_left_topics(group_lag.group, self._now_ms):
@@ -101,20 +109,26 @@ class EvidenceLoader:
             if (name, partition.topic) not in declared:
                 self._add(name, partition, is_left=True)
 
-    async def _add_notes_and_retries(self) -> None:
-        await _try_in_time(self._add_notes)
-        await _try_in_time(self._add_retries)  # the notes say where to read
+    async def _add_unfinished_and_retries(self) -> None:
+        await _try_in_time(self._add_all_unfinished)
+        await _try_in_time(self._add_retries)  # it reads at the offsets that the first step has found
 
-    async def _add_notes(self) -> None:
-        noted_lags = []
+    async def _add_all_unfinished(self) -> None:
+        """Add what is unfinished in each partition whose commit says that records after its offset are done."""
+        partly_done_lags = []
         for name, group_lag in self._group_lags.items():
             for partition, lag in _select_unread(group_lag).items():
                 if DONE_PREFIX in lag.committed.metadata:
-                    noted_lags.append((name, partition, lag))
-        for chunk in split_into_chunks(noted_lags, AT_ONCE):
-            await gather_results(self._add_unfinished(*noted_lag) for noted_lag in chunk)
+                    partly_done_lags.append((name, partition, lag))
+        for chunk in split_into_chunks(partly_done_lags, AT_ONCE):
+            await gather_results(self._add_unfinished(*partly_done) for partly_done in chunk)
 
     async def _add_unfinished(self, name: str, partition: TopicPartition, lag: Lag) -> None:
+        """Add how many records of a lag are not done, and the age of the first one; nothing if counting fails.
+
+        Before `rest_start`, the commit lists the records that are not done. From there on, all records count, and the
+        log has their number. `first_range` is the first listed record, for its age; it is empty if none is listed.
+        """
         topic = self._topics.get(partition.topic)
         if topic is None:
             return
@@ -130,6 +144,11 @@ class EvidenceLoader:
             self._add(name, partition, unfinished=unfinished)
 
     async def _add_retries(self) -> None:
+        """Read the first unread records of each retry topic with a lag, and add for how long they have been due.
+
+        If records after the committed offset are done, read at two offsets: at the first record that is not done, and
+        at `rest_start`, from where on none is known to be done.
+        """
         reads = []
         for name, group_lag in self._group_lags.items():
             for partition, lag in _select_unread(group_lag).items():
@@ -148,6 +167,11 @@ class EvidenceLoader:
                         self._add_overdue(name, partition, read.offset, result)
 
     def _add_overdue(self, name: str, partition: TopicPartition, offset: int, result: ReadResult) -> None:
+        """Add for how long the retries in `result`, which were read at `offset`, have been due.
+
+        Normally, these are the first retries that the group has not read. But a read before `rest_start` begins at a
+        retry that was read and is not done yet. That only corrects how long the unfinished records have waited.
+        """
         overdue_s = _list_overdue_s(name, offset, result, self._now_ms)
         unfinished = self._evidence.get((name, partition), NO_EVIDENCE).unfinished
         if unfinished is None or offset == unfinished.open_records.rest_start:
@@ -160,6 +184,11 @@ class EvidenceLoader:
             await gather_results(self._add_wanted(name, group_lag) for name, group_lag in chunk)
 
     async def _add_wanted(self, name: str, group_lag: GroupLag) -> None:
+        """Add which records a group wants in the partitions without a commit: those from where it has begun.
+
+        This applies if its consumer is known to have begun at the end of the log, and so will never read earlier
+        records.
+        """
         lags = {key: lag for key, lag in _select_unread(group_lag).items() if lag.committed is NO_COMMIT}
         if not lags or group_lag.group is None:
             return
@@ -205,7 +234,9 @@ def _list_unowned(group_lag: GroupLag) -> list[TopicPartition]:
 def _list_overdue_s(group: str, offset: int, result: ReadResult, now_ms: int) -> list[float]:
     """Return for how long the records from `offset` on have been due, as far as they are retries of this group.
 
-    `client/failure_headers.py` has the headers. A repair has an earlier time there, and is due when it is written.
+    The list ends with the first retry whose time has not come, which is negative, or at `RETRIES_MAX`. A retry is not
+    due before it was written: one that a user has sent again has an earlier time in its header
+    (`client/failure_headers.py`).
     """
     overdue_s: list[float] = []
     for stored in result.batches:

@@ -21,7 +21,11 @@ if TYPE_CHECKING:
 async def delete_finished_repairs(
     log: Log, topics: Topics, offsets: Offsets, group: str, partitions: Collection[TopicPartition] | None
 ) -> None:
-    """Delete the repairs that a group has finished in these partitions, or in all. Raises `KafkaError`."""
+    """Delete the repairs that a group has finished in these partitions, or in all. Raises `KafkaError`.
+
+    A repair is a record that a user has sent to this group alone, through its rerun topic. Call this before the group
+    loses its offsets: without them, it would run the finished repairs again.
+    """
     if partitions is not None and not any(partition.topic.endswith(RERUN_SUFFIX) for partition in partitions):
         return
     commits = await offsets.fetch(group)

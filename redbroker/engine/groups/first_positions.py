@@ -79,7 +79,13 @@ async def open_positions(
     *,
     opened_ms: int | None = None,
 ) -> None:
-    """Store that a client has found no commit in these partitions, which its members own: at `opened_ms`, or now."""
+    """Store that a client has found no commit in these partitions, which its members own: at `opened_ms`, or now.
+
+    This is the first step in finding out whether a Kafka consumer begins at the end of a partition. `note_lookups` and
+    `confirm_positions` follow its ListOffsets and Fetch. `owners` has the member id for each partition. Only the first
+    start of a member counts. If it follows another member, `earlier_end` keeps the end at which an earlier one has
+    begun, to detect skipped records.
+    """
     if opened_ms is None:
         opened_ms = await activity.cluster_now_ms()
     stored = await _load(activity, group, owners)
@@ -97,15 +103,22 @@ async def open_positions(
             opened[partition] = position._replace(earlier_end=earlier_end)
     if opened:
         await _store(activity, group, opened)
+        # ListOffsets names no group, so this is how `note_lookups` finds the groups of a client.
         await activity.store_cluster_report("starting", client, group, b"1")
 
 
 async def note_lookups(
     activity: Activity, client: str, ends: Mapping[TopicPartition, int | None], *, request_s: float | None = None
 ) -> dict[TopicPartition, AskedEnd]:
-    """Store that a client has got these ends, or has asked for another offset (None). Return what a Fetch can prove.
+    """Store what a client has asked for with ListOffsets, to find out whether its consumer begins at the end.
 
-    `request_s` is when it has asked, by the monotonic clock. The default is now.
+    `ends` has the end of each partition that the client has got, or None if it has asked for another offset. The
+    request names no group. So it is matched with the groups in which this client has just found no commit, whose
+    position is "open". If exactly one is open and the end was asked for, the position becomes "asked". These are
+    returned, for the next Fetch to confirm. If several are open, or another offset was asked for, it is "unknown" where
+    the consumer begins.
+
+    `request_s` is when the client has asked, by the monotonic clock. The default is now.
     """
     if request_s is None:
         request_s = monotonic()
@@ -128,9 +141,11 @@ async def note_lookups(
 
 
 async def confirm_positions(activity: Activity, asked_ends: Mapping[TopicPartition, AskedEnd]) -> list[TopicPartition]:
-    """Store that a client reads from these ends, unless their positions have changed since it has asked.
+    """Store that consumers have begun at these ends of partitions: their client has fetched from there.
 
-    Return the partitions in which that skips offsets after `earlier_end`.
+    `asked_ends` has each stored position as it was after the client's ListOffsets. One that has changed since is left
+    alone. Return the partitions in which records are skipped, because an earlier member had begun at a lower end
+    (`earlier_end`, -1 if none) and has committed nothing.
     """
     skipping = []
     for group in {asked.group for asked in asked_ends.values()}:
@@ -152,7 +167,10 @@ async def delete_positions(activity: Activity, group: str, partitions: Collectio
 async def load_first_offsets(
     activity: Activity, name: str, group: Group, partitions: Collection[TopicPartition], topics: Mapping[str, Topic]
 ) -> dict[TopicPartition, int]:
-    """Return the ends at which a group has begun, except in partitions that another member has now."""
+    """Return the offset at which a group without a commit has begun, where that is known to be the end of the log.
+
+    A partition is left out if its topic was created anew, or if another member has it now, which chooses its own start.
+    """
     positions = await _load(activity, name, partitions)
     owners = find_partition_owners(group) if positions else {}
     offsets = {}
@@ -168,7 +186,10 @@ async def load_first_offsets(
 async def _load_recent(
     activity: Activity, client: str, partitions: Collection[TopicPartition], request_s: float
 ) -> dict[TopicPartition, dict[str, Position]]:
-    """Load the positions that a client has opened within `START_MS` before a request, by partition and group."""
+    """Load the positions that a client has opened within `START_MS` before a request, by partition and group.
+
+    A position is opened when the client finds no commit for its group. `request_s` is by the monotonic clock.
+    """
     fields = await activity.read_cluster_reports("starting")
     groups = [field.removeprefix(f"{client} ") for field in fields if field.startswith(f"{client} ")]
     if not groups:

@@ -46,9 +46,12 @@ class GroupPositions:
         self._logs = logs
 
     async def load(self, group: str, partition: TopicPartition, commit: Committed) -> GroupPosition:
-        """Return the position of a commit, without the offsets that a failover has given to other records.
+        """Return the position of a commit: its offset, and which records after it are done.
 
-        If the group has replaced the journal of this commit meanwhile, return the position of its new commit.
+        The list of those is in the commit's metadata, or in a stored journal, of which the metadata only has the name
+        and the number of entries (`pointer`). If entries are missing, the group may have replaced the journal
+        meanwhile: then return the position of its new commit. Offsets that a failover has given to other records do not
+        count as done.
         """
         entries = await self._load_entries(group, partition, commit)
         for _ in range(RELOADS_MAX):
@@ -68,7 +71,11 @@ class GroupPositions:
     async def load_open(
         self, group: str, partition: TopicPartition, commit: Committed, start: int, end: int
     ) -> OpenRecords:
-        """Return what is not done from `start` to before `end`. If the pointer says that, no journal is loaded."""
+        """Return which records from `start` to before `end` a group has not finished, according to its commit.
+
+        If the list of done records is in a journal, the commit's metadata has a summary of it (`pointer`). That saves
+        loading the journal if the summary lies within the range, and no failover has truncated the log before its end.
+        """
         pointer = parse_pointer(commit.offset, commit.metadata)
         if pointer is not None and max(start, commit.offset) <= pointer.first_open <= pointer.end <= end:
             valid_end = await self._load_valid_end(partition, pointer.leader_epoch, pointer.end)
@@ -86,7 +93,7 @@ class GroupPositions:
 
     async def _load_valid_end(self, partition: TopicPartition, leader_epoch: int, end: int) -> int:
         """Return up to where the log still has the records that were read in this epoch, but at most `end`."""
-        if leader_epoch < 0:
+        if leader_epoch < 0:  # unknown, so there is nothing to check
             return end
         topic = await self._topics.find(partition.topic)
         if topic is None:

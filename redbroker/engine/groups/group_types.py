@@ -79,6 +79,7 @@ def step(group: Group | None, event: Any, now_ms: int, settings: Settings, conte
     if grows_beyond_limit(group, result.group, settings.group_bytes_max):
         message = "The members of the group would exceed group_bytes_max. Fix: use fewer, or raise this setting."
         return Step(group, KafkaError(ErrorCode.GROUP_MAX_SIZE_REACHED, message))
+    # Keep track of which process reads which topics, to notice when the group leaves one.
     return remember_readers(group, event, result, now_ms)
 
 
@@ -167,7 +168,11 @@ WITH_READERS = (classic_group.ClassicGroup, consumer_group.ConsumerGroup)
 
 
 def remember_readers(before: Group | None, event: Any, result: Step, now_ms: int) -> Step:
-    """Return the result of an event, in which the `readers` of the group follow its changed subscriptions."""
+    """Return the result of an event, with the `readers` of the group updated for members that go or subscribe.
+
+    `readers` has the last process that has subscribed to each topic. From them, `find_left_topics` concludes that a new
+    version of a service no longer reads a topic. Only groups of consumers have them.
+    """
     group = result.group
     if group is before or not isinstance(group, WITH_READERS) or group.protocol_type != CONSUMER_PROTOCOL:
         return result
@@ -178,7 +183,8 @@ def remember_readers(before: Group | None, event: Any, result: Step, now_ms: int
         topics = {topic for member_id in gone_ids for topic in _list_named_topics(old_members[member_id])}
         readers = remove_reader(readers, topics, now_ms, has_expired=isinstance(event, Expire))
     if is_subscribing or isinstance(event, classic_group.JoinGroup):
-        for member_id in (group.members.keys() - old_members.keys()) or (group.members.keys() & {event.member_id}):
+        new_ids = group.members.keys() - old_members.keys()  # the request of a new member may have no id
+        for member_id in new_ids or (group.members.keys() & {event.member_id}):
             member = group.members[member_id]
             old_member = old_members.get(member_id)
             if old_member is None or _list_named_topics(old_member) != _list_named_topics(member):
@@ -187,7 +193,11 @@ def remember_readers(before: Group | None, event: Any, result: Step, now_ms: int
 
 
 def find_left_topics(group: Group | None, now_ms: int) -> set[str]:
-    """Return the topics that no member reads, although the service that has replaced their reader is in the group."""
+    """Return the topics that a group has left: a new version of its service no longer subscribes to them.
+
+    That is so if the last process that read the topic was replaced by one without it, its service still has a member in
+    the group, and no member subscribes to the topic.
+    """
     if not isinstance(group, WITH_READERS):
         return set()
     replaced = select_replaced(group.readers, now_ms)
@@ -198,7 +208,10 @@ def find_left_topics(group: Group | None, now_ms: int) -> set[str]:
 
 
 def _describe_process(group: Group, member: Any) -> tuple[TopicReader, frozenset[str]]:
-    """Return the process of a member, and its topics. Kafka's clients name none: their subscription stands for it."""
+    """Return which process a member belongs to, and the topics that all members of this process subscribe to.
+
+    Only members of the SDK name their process, in a label. For Kafka's clients, a checksum of the topics stands for it.
+    """
     topics = _list_named_topics(member)
     label = get_label(member)
     if label is None:

@@ -347,10 +347,11 @@ class Groups:
             group = await self.get(name)
             if isinstance(group, ShareGroup) and not group.members:
                 read_topics = [topic for topic in map(self._topics.get, group.read_topics) if topic]
+                # Its progress is stored with the partitions, not with the group.
                 await self._shares.forget(name, read_topics)
             elif group is not None and not isinstance(group, LaterGroup) and not group.members:
                 await self.before_deleting_offsets(name, None)
-            await self._delete(name)
+            await self._delete(name)  # raises if the group has members, or does not exist
             await self.after_forgetting(name, None)
 
         await self.catch_up(names)
@@ -503,7 +504,7 @@ class Groups:
         If storing fails, the list `events` changes: it gets events that have arrived meanwhile, or gives some back.
         Raises COORDINATOR_NOT_AVAILABLE after `SWAP_ATTEMPTS` attempts.
         """
-        self._topics.check_lost()
+        self._topics.check_lost()  # raises if Redis is known to have lost its data
         for attempt in range(SWAP_ATTEMPTS):
             # A failed store returns the current group, so the second attempt needs no load. Later attempts follow a
             # backoff, during which other processes have probably changed the group again.
@@ -525,6 +526,7 @@ class Groups:
                 return
             else:
                 await asyncio.sleep(random.uniform(0, BACKOFF_S * min(attempt, 10)))
+                # Put the events back, and take the next batch anew: it may be smaller, or include new events.
                 cached.events.extendleft(reversed(events))
                 events[:] = take_events(cached, choose_retry_size(cached, len(events), attempt))
         raise KafkaError(

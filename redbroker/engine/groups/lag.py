@@ -124,6 +124,7 @@ class Lags:
             if isinstance(lag, Lag):
                 from_first = counts.get((reading.topic, reading.partition, lag.first_offset, lag.high_watermark))
                 from_next = counts.get((reading.topic, reading.partition, lag.next_offset, lag.high_watermark))
+                # Subtract transaction markers and aborted records, and add the age.
                 lag = lag.without_hidden(from_first, from_next, now_ms)
             reading.group_lag.partitions[TopicPartition(reading.topic.name, reading.partition)] = lag
         await self._decide_due(
@@ -154,6 +155,7 @@ class Lags:
 
         This loads the log bounds of each partition once, and the progress of the share groups.
         """
+        # The highest commit of each partition. The survey checks a log again if it seems to end before that.
         reached: dict[tuple[Topic, int], Reached] = {}
         for reading in readings:
             partition = (reading.topic, reading.partition)
@@ -206,6 +208,7 @@ class Lags:
             owners = find_partition_owners(group) if group else {}
             assigned = [parse_partition_field(field.encode()) for field in owners]
             topic_names = {partition.topic for partition in (*committed, *assigned)}
+            # Records can be sent to the retry topics of a stopped group, although it has never committed there.
             if group and not group.members:
                 topic_names.update(_list_retry_topics(topic_names, name, self._topics.all()))
 
@@ -224,7 +227,10 @@ class Lags:
     def _compute_lag(
         self, reading: Reading, bounds: Extent | KafkaError, state: ShareState | KafkaError | None
     ) -> Lag | KafkaError:
-        """Return the lag of a partition in offsets, without its age. Pass on an error in `bounds` or `state`."""
+        """Return the lag of a partition in offsets, without its age. Pass on an error in `bounds` or `state`.
+
+        `state` is the progress of a share group, and None for other groups, whose lag begins at their commit.
+        """
         if isinstance(bounds, KafkaError):
             return bounds
         if isinstance(state, KafkaError):
@@ -245,7 +251,10 @@ class Lags:
 
 
 def _list_retry_topics(topics: Collection[str], group: str, existing: Container[str]) -> list[str]:
-    """Return the retry topics of a group for these topics, without those whose names are ambiguous."""
+    """Return the existing retry topics of a group for these topics, in both forms of their names.
+
+    Only names that are unique to the topic and the group are tried. They differ in the attempt number at their end.
+    """
     names = []
     for topic in topics:
         for first_name in (choose_retry_topic(topic, group, 0), format_group_retry_topic(topic, group, 0)):

@@ -227,7 +227,9 @@ class Maintenance:
     async def check_unwatched(self, on_error: Callable[[KafkaError], None]) -> None:
         """Remove the dead members of groups that no process watches. Their offsets stay.
 
-        Redis may just have been away. So this acts only on sessions that are overdue, which first start once more.
+        First find the groups with ended sessions, which changes nothing. Then wait `OVERDUE_MS`: if such a session is
+        still there, no process watches it. But Redis may just have been away. So the session starts once more, and its
+        member is removed only if that has already happened since its last heartbeat.
         """
         names = [group.name for group in await self._groups.list() if group.state != EMPTY]
         with_expired = []
@@ -246,11 +248,13 @@ class Maintenance:
                 on_error(error)
 
     async def _find_expired(self, name: str, overdue_ms: int) -> tuple[str, ...]:
+        """Return the members whose session has ended. One that ended over `overdue_ms` ago first starts once more."""
         keys = GroupKeys(self._settings.key_prefix, name)
         status = await load_status(self._groups, keys, name, renew=False, overdue_ms=overdue_ms)
         return status.expired
 
     async def _expire_overdue(self, name: str) -> None:
+        """Remove the members of a group whose session has ended, without beginning to maintain this group."""
         if expired_ids := await self._find_expired(name, OVERDUE_MS):
             is_used = self._groups.is_cached(name)
             try:
@@ -378,6 +382,7 @@ class Maintenance:
         """
         began_s = self._loop.time()
         status = await self._read_status(name, schedule)
+        # From `expiry_s` on, requests for this group first wait for a check: see `catch_up`.
         left_ms = status.next_session_ms - status.now_ms - 1  # the server's time is rounded down
         schedule.expiry_s = began_s + left_ms / 1000 if status.next_session_ms > 0 else math.inf
         has_stored_value = status.version != b"0"
@@ -393,7 +398,7 @@ class Maintenance:
             schedule.offsets_check_s = self._loop.time() + self._settings.offsets_retention_check_ms / 1000
         # Set this before any await, because `_check_soon` may make it earlier.
         schedule.next_check_s = self._compute_next_check_s(status, schedule)
-        if status.type and status.type not in GROUP_TYPES:
+        if status.type and status.type not in GROUP_TYPES:  # a later version of RedBroker has created it
             raise later_group.build_unknown_type_group(status.type).error
         if status.expired:
             log.info("Group %r: %s expired.", name, format_count(len(status.expired), "session"))
@@ -500,7 +505,11 @@ class Maintenance:
             await self._groups.delete_unused(name, version)
 
     async def _expire_offsets(self, name: str, version: bytes, fields_and_entries: Sequence[bytes]) -> None:
-        """Delete these offsets, and store how many records were due after them: their lag ends with them."""
+        """Delete expired offsets, and store how many records still waited for the group after them.
+
+        The lag ends with the offsets, so this count is what shows the loss later. Nothing is deleted if the group no
+        longer has this `version`, and an offset stays if it was committed again.
+        """
         partitions = {parse_partition_field(field) for field in fields_and_entries[::2]}
         counter = self.build_counter()
         due_ranges = await counter.count_due(name, partitions) if counter else {}

@@ -155,7 +155,7 @@ class Offsets:
             # Raise if the offsets are missing because Redis has lost its data. The consumer would start over otherwise.
             await self._topics.confirm()
         if b"" in reply:  # an open transaction has a pending offset
-            self.held_up.add(name)
+            self.held_up.add(name)  # so that `HeldUp` checks whether that transaction should have ended
         if partitions is not None:
             fetched = dict(zip(partitions, await self._decode(reply), strict=True))
         else:  # the reply alternates fields and entries
@@ -163,7 +163,7 @@ class Offsets:
             stored_partitions = map(parse_partition_field, reply[::2])
             pairs = sorted(zip(stored_partitions, offsets, strict=True))
             fetched = {partition: committed for partition, committed in pairs if committed is not NO_COMMIT}
-        self._on_fetched(fetched)
+        self._on_fetched(fetched)  # a commit beyond the end of a log can show that Redis has lost records
         return fetched
 
     async def move(
@@ -220,6 +220,7 @@ class Offsets:
             # `delete_unchanged` returns -1 if the group has changed since it was loaded. Then try again.
             if not fields_and_entries or await self.delete_unchanged(name, version, fields_and_entries) >= 0:
                 remaining_topics = {partition.topic for partition in await self.fetch(name)}
+                # Where the group has no offset left, also delete the counts of the records that it has lost unread.
                 await self._groups.after_forgetting(name, topics - subscribed - remaining_topics)
                 return [
                     subscribed_error(partition.topic) if partition.topic in subscribed else None

@@ -81,7 +81,11 @@ class Presence:
         return _format_channel(GroupKeys(self._shares.prefix, group), member_id)
 
     async def check(self, group: str, member_id: str, holder: str, suspect_ids: Sequence[str]) -> Sighting:
-        """Store that a member is present with the connection `holder`, and return which others are absent."""
+        """Store that a member is present with the connection `holder`, and return which others are absent.
+
+        A member is absent if its connection has closed. The script looks at `suspect_ids` and at a random sample. It
+        can only test the subscriptions of members that the call names, so those of the sample take a second call.
+        """
         reply = await self._run("check", group, member_id=member_id, holder=holder, other_ids=suspect_ids)
         is_present, has_peers, group_epoch, era, absent_ids, untested_ids = reply
         if untested_ids:
@@ -97,9 +101,10 @@ class Presence:
     async def probe(
         self, group: str, member_id: str, holder: str, member_count: int, other_ids: Sequence[str]
     ) -> Probe:
-        """Look at a group for the `member_count` members of the connection `holder`, and store nothing.
+        """Look for members whose connection may have closed, to decide whether a `check` is needed. Store nothing.
 
-        `member_id` is one of these members. `other_ids` are the `next_ids` of their last probe.
+        One probe serves all `member_count` members of the caller's connection `holder`; `member_id` is one of them.
+        `other_ids` are the members to test, which the last probe has chosen as its `next_ids`.
         """
         reply = await self._run(
             "probe", group, member_id=member_id, holder=holder, member_count=member_count, other_ids=other_ids
@@ -108,9 +113,12 @@ class Presence:
         return Probe(era.decode(), _decode_ids(suspect_ids[:SUSPECTS_MAX]), _decode_ids(next_ids))
 
     async def remove_gone(self, group: str, era: str, member_ids: Sequence[str]) -> None:
-        """Let the sessions and locks of these members expire now, if they are still absent in this era.
+        """Let the sessions and job locks of these members expire now, if their connections are still closed.
 
-        Firm locks and permits stay. Soon after another takeover of partitions, this does nothing.
+        Nothing happens if the group's `era` has changed since they were found absent: a new one begins when living
+        members may have lost their connections, too. Neither does it soon after another takeover of partitions, because
+        a record that has killed one process may kill the next. Jobs that keep their lock after a disconnect, and
+        permits, stay.
         """
         reply = await self._run("expire", group, era=era, other_ids=member_ids)
         gone_ids = _decode_ids(reply)
@@ -160,7 +168,12 @@ class Presence:
         member_count: int = 1,
         other_ids: Sequence[str] = (),
     ) -> Awaitable[Any]:
-        """Run one action of presence.lua."""
+        """Run one action of presence.lua, which tracks whether the members of a group have an open connection.
+
+        A member that is connected to Redis subscribes to a channel of its own, and the script tests it by counting the
+        subscribers. So it gets the channels of `other_ids`, and that of `member_id` if its connection, `holder`, is
+        such a subscriber and not a connection to a worker.
+        """
         keys = GroupKeys(self._shares.prefix, group)
         named_ids = (member_id, *other_ids) if holder.startswith(SUBSCRIBER) else other_ids
         channels = [_format_channel(keys, named_id) for named_id in named_ids]

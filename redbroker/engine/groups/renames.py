@@ -85,16 +85,21 @@ class Renames:
         self._offsets = offsets
 
     async def load(self) -> list[Rename]:
-        """Return the renames that hold, each with the newest name of its group."""
+        """Return the renames that still hold, one for each old name and topic, with the newest name of the group.
+
+        There are two kinds. The command renames a whole group (`stored`), which holds until the old group runs again.
+        The option `formerly=` renames it in one topic (`stored_links`), which holds until the old name commits there
+        itself. Neither holds if the newest group is deleted.
+        """
         stored, stored_links = await self._load_all()
         have_ended = await asyncio.gather(*(self._has_run_again(old, entry) for old, entry in stored.items()))
         links: Links = {}
         for (old, entry), has_ended in zip(stored.items(), have_ended, strict=True):
             if not has_ended:
                 links |= {(old, topic): Link(entry.new) for topic in entry.topics}
-        are_following = await asyncio.gather(*(self._is_following(*key) for key in stored_links))
-        for (key, link), is_following in zip(stored_links.items(), are_following, strict=True):
-            if is_following:
+        are_holding = await asyncio.gather(*(self._has_only_copied_offsets(*key) for key in stored_links))
+        for (key, link), holds in zip(stored_links.items(), are_holding, strict=True):
+            if holds:
                 links[key] = link
         renames = []
         for (old, topic), link in sorted(links.items()):
@@ -108,7 +113,10 @@ class Renames:
         return [rename for rename in renames if rename["new"] in existing_names]
 
     async def load_skipped_ends(self, group: str) -> dict[TopicPartition, int]:
-        """Return the offsets at which a group began because of a rename that has ended."""
+        """Return the offsets at which a group began as the new name of another one, if that one has run again since.
+
+        The rename has then ended, so the records before these offsets count as never read by this group.
+        """
         ends: dict[TopicPartition, int] = {}
         entries, _ = await self._load_all()
         for old, entry in entries.items():
@@ -117,9 +125,13 @@ class Renames:
         return ends
 
     async def find_link(self, old: str, topic: str) -> Link | None:
-        """Return the next name of a group in a topic, or None if no such rename holds. That group may be deleted."""
+        """Return the next name of a group in a topic, or None if no such rename holds. That group may be deleted.
+
+        A rename by `formerly=` comes first, and holds until the old name commits in the topic itself. One by the
+        command holds until the old group runs again.
+        """
         link_value = await self._storage.call(self._key, "HGET", self._key, _format_link_field(old, topic))
-        if link_value and await self._is_following(old, topic):
+        if link_value and await self._has_only_copied_offsets(old, topic):
             return _parse_link(orjson.loads(link_value))
         entry_value = await self._storage.call(self._key, "HGET", self._key, old)
         if not entry_value:
@@ -129,7 +141,7 @@ class Renames:
         return Link(entry.new) if holds else None
 
     async def store_link(self, old: str, new: str, topic: str, *, since_ms: int) -> None:
-        """Store that `new` continues for `old` in one topic."""
+        """Store that `new` continues for `old` in one topic, as the option `formerly=` asks."""
         await self._require_room()
         value = orjson.dumps({"from": old, "to": new, "topic": topic, "since_ms": since_ms})
         await self._storage.call(self._key, "HSET", self._key, _format_link_field(old, topic), value)
@@ -162,6 +174,10 @@ class Renames:
 
         Call this before and after groups are deleted. Otherwise a rename would hold again when the old group has lost
         its newer offsets, or when an unrelated group gets the new name.
+
+        `links` are the renames by `formerly=`, each for one topic. They are deleted when they end. `stored` are those
+        of the command. An ended one is kept while its new group exists, because it says at which offsets that group
+        began.
         """
         stored, links = await self._load_all()
         if not stored and not links:
@@ -169,14 +185,16 @@ class Renames:
         renames = await self.load()
         remaining_count = len(stored) + len(links)
         for old, topic in links:
-            # Just after it is stored, a link does not hold yet. It then has a placeholder in the old group.
-            if find_new_name(renames, old, topic) is None and not await self._is_reserved(old):
+            # Just after it is stored, a link does not hold yet. Its process then has a member in the old group, a
+            # placeholder that reserves the partitions.
+            if find_new_name(renames, old, topic) is None and not await self._has_placeholder(old):
                 await self._delete_link(old, topic)
                 remaining_count -= 1
         old_names = {rename["old"] for rename in renames if "in_code" not in rename}
         for old, entry in stored.items():
-            if old in old_names:
+            if old in old_names:  # the rename holds
                 if entry.epoch and await self._groups.get(old) is None:
+                    # The old group is deleted. If it is created again, its epoch begins at 0.
                     await self._store_entry(old, entry._replace(epoch=0))
             elif await self._groups.get(entry.new) is None:
                 await self._storage.call(self._key, "HDEL", self._key, old)
@@ -199,7 +217,7 @@ class Renames:
         await self._storage.call(self._key, "HDEL", self._key, _format_link_field(old, topic))
 
     async def _load_all(self) -> tuple[dict[str, _Entry], Links]:
-        """Return all that is stored: the renames of the command by the old name, and the links."""
+        """Return all stored renames: those of the command by the old name, and those of `formerly=` (links)."""
         entries = {}
         links = {}
         for name, value in parse_hash(await self._storage.call(self._key, "HGETALL", self._key)).items():
@@ -210,12 +228,12 @@ class Renames:
                 entries[name] = _parse_entry(fields)
         return entries, links
 
-    async def _is_following(self, old: str, topic: str) -> bool:
+    async def _has_only_copied_offsets(self, old: str, topic: str) -> bool:
         """Return whether a group has committed nothing in a topic since its new name has taken over."""
         commits = await self._offsets.fetch(old)
         return all(is_copied(commit) for partition, commit in commits.items() if partition.topic == topic)
 
-    async def _is_reserved(self, name: str) -> bool:
+    async def _has_placeholder(self, name: str) -> bool:
         group = await self._groups.get(name)
         return group is not None and any(map(reservation.is_placeholder, group.members))
 

@@ -51,6 +51,7 @@ class ShareOffsets:
             # Check the type here, because `handle` does not see a classic group that only has offsets.
             await self._require_empty_group(name)
         topic_names = frozenset(topic.name for topic, _ in offsets)
+        # This only adds the topics to the group, which it creates if necessary. The offsets follow below.
         await self._groups.handle(name, ChangeOffsets(moved=topic_names))
         errors: list[KafkaError | None] = []
         for chunk in split_into_chunks(list(offsets.items()), AT_ONCE):

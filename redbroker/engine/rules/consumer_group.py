@@ -241,7 +241,7 @@ def apply_event(group: Any, event: Event, now_ms: int, settings: Settings, conte
             case ConsumerHeartbeat():
                 member = find_sender(configured_group, event)
                 return apply_heartbeat(configured_group, member, event, now_ms, context)
-            case Reserve():
+            case Reserve():  # the new name of a renamed group holds partitions here, so that the old name gets none
                 return reserve(configured_group, event, context)
             case Refresh() if group is not None:
                 return Step(update_topics(configured_group, context))
@@ -282,7 +282,11 @@ def join(
 
 
 def remember_handler(group: ConsumerGroup, event: ConsumerHeartbeat) -> ConsumerGroup:
-    """Return the group with the handler of a joining subscription, which has a label, a topic and a retry pattern."""
+    """Return the group with the service and the handler of a joining member, stored under its topic.
+
+    With them, a service can later find the group that it had before its name was changed. Only a handler of the SDK is
+    stored: its member has a label, one topic, and a pattern for its retry topics.
+    """
     if event.label is None or not event.pattern or event.topics is None or len(event.topics) != 1:
         return group
     handlers = {**group.handlers, event.topics[0]: (event.label.service, event.label.handler)}
@@ -339,6 +343,7 @@ def apply_heartbeat(
     )
     if new_group == group:
         new_group = group  # the same object means that nothing needs to be stored
+    # With the member's current epoch, `Groups.heartbeat` has renewed the session already.
     renews_session = event.member_epoch != member.epoch or event.member_epoch == JOIN
     touched = frozenset({updated.id}) if renews_session else frozenset()
     return Step(new_group, response, touched=touched)

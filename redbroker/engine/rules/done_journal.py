@@ -79,13 +79,17 @@ def create_name() -> str:
 
 
 def parse_pointer(committed_offset: int, metadata: str) -> JournalPointer | None:
-    """Return the pointer in a commit. None if it has none, or one that is damaged or was made for another offset."""
+    """Return where the journal of a commit is, which lists the done records after its offset, with a summary of it.
+
+    None if the metadata has no such pointer, or one that is damaged or was made for another offset.
+    """
     match = POINTER.fullmatch(find_word(metadata, f"{POINTER_PREFIX}{committed_offset}:") or "")
     if match is None:
         return None
     entry_count, end, next_epoch, first_open, open_count = map(int, match.groups()[1:])
     if not 0 < entry_count <= ENTRIES_MAX:
         return None
+    # The leader epoch is stored plus 1, because it can be -1.
     return JournalPointer(match[1], entry_count, end, next_epoch - 1, first_open, open_count)
 
 
@@ -96,7 +100,12 @@ def drop_pointer(committed_offset: int, metadata: str) -> str:
 
 
 def replay(packed_entries: Iterable[bytes]) -> DoneRecords | None:
-    """Return the note that the entries of a journal make. None if there are none, or if one is damaged."""
+    """Return which records are done according to a journal. None without entries, or if one is damaged.
+
+    The first entry is a whole list (`note`): all records before its `end` are done, except the `open_ranges`. Each
+    later one replaces the open ranges in the offsets that it has `described`, and names earlier records that have
+    `finished`. The other fields come from the last entry.
+    """
     try:
         entries = [_unpack(packed) for packed in packed_entries]
     except ValueError:

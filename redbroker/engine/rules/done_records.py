@@ -63,7 +63,11 @@ class DoneRecords(NamedTuple):
     open_types: Mapping[bytes, int]
 
     def contains(self, offset: int, key: bytes | None) -> bool:
-        """Return whether a record is done, or was skipped for its type."""
+        """Return whether a record is done, or was skipped for its type.
+
+        All records before `end` are, except those in `open_ranges`, and those of a key that waits: `open_names` has the
+        hash of each such key, with its first offset that is not done.
+        """
         if offset >= self.end:
             return False
         index = bisect_right(self.open_ranges, (offset, math.inf))
@@ -72,7 +76,11 @@ class DoneRecords(NamedTuple):
         return not self.open_names or offset < self.open_names.get(name_key(key), self.end)
 
     def continue_with(self, earlier: DoneRecords, position: int) -> DoneRecords:
-        """Return this note, which describes the records before `position`, with what `earlier` says of the rest."""
+        """Return this list of done records, which ends at `position`, continued with what `earlier` says of the rest.
+
+        `earlier` was committed before, and reaches further than the partition has been read again. The `open_` fields
+        say what is not done: ranges of offsets, and by hash the first such offset of a key or of a skipped type.
+        """
         unread_ranges = [(max(start, position), end) for start, end in earlier.open_ranges if end > position]
         return DoneRecords(
             end=earlier.end,
@@ -87,7 +95,11 @@ class DoneRecords(NamedTuple):
         return base64.b64encode(zlib.compress(self.encode())).decode()
 
     def encode(self) -> bytes:
-        """Return the note as bytes, which `read_done` reads."""
+        """Return these done records as bytes, which `read_done` reads.
+
+        The hashes of keys and types are sorted by their offsets, which are stored as small distances. The leader epoch
+        is stored plus 1, because it can be -1.
+        """
         names = sorted(self.open_names, key=self.open_names.__getitem__)
         types = sorted(self.open_types, key=self.open_types.__getitem__)
         parts = [
@@ -118,7 +130,10 @@ def copy_done(metadata: str) -> str:
 
 
 def parse_done(committed_offset: int, metadata: str) -> DoneRecords | None:
-    """Return the note in a commit. None if it has none, or one that is damaged or was made for another offset."""
+    """Return which records after the committed offset are done, according to the metadata of the commit.
+
+    None if it has no such list, or one that is damaged or was made for another offset.
+    """
     packed = find_word(metadata, f"{PREFIX}{committed_offset}:")
     if packed is None:
         return None
@@ -141,7 +156,10 @@ def decompress(compressed: bytes) -> bytes:
 
 
 def read_done(data: Iterator[int]) -> DoneRecords:
-    """Read what `DoneRecords.encode` has written. Raises ValueError if it ends early."""
+    """Read which records are done, as `DoneRecords.encode` has written it. Raises ValueError if it ends early.
+
+    The leader epoch is stored plus 1. The offsets of keys and types come first, and their hashes follow in that order.
+    """
     end, next_epoch, range_count, name_count, type_count = [read_varint(data) for _ in range(5)]
     open_ranges = read_ranges(data, range_count)
     name_offsets = read_offsets(data, name_count)

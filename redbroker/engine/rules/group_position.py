@@ -30,7 +30,11 @@ class GroupPosition(NamedTuple):
 
     @classmethod
     def parse(cls, offset: int, metadata: str, journal_entries: Sequence[bytes]) -> GroupPosition:
-        """Return the position of a commit. If it has a `JournalPointer`, pass the entries that this names."""
+        """Return the position of a commit: its offset, and which records after it are done.
+
+        Their list is in the metadata, or in a journal that the metadata names: then pass its entries. If some entries
+        are lost, a list in the metadata comes first. Without one, the remaining entries are still true, but say less.
+        """
         pointer = parse_pointer(offset, metadata)
         if pointer is not None and len(journal_entries) == pointer.entry_count:
             return cls(offset, replay(journal_entries))
@@ -74,7 +78,11 @@ class GroupPosition(NamedTuple):
         return self._replace(done=self.done._replace(end=end, open_ranges=open_ranges))
 
     def build_pointer(self, journal_name: str) -> JournalPointer:
-        """Return the pointer to a journal whose only entry is the note of this position."""
+        """Return what a commit stores to refer to a new journal, whose only entry is `done`: its name and a summary.
+
+        With the summary, a lag needs no entries. `open_count` has the listed records that are not done, and all offsets
+        from `rest_start` on, where that depends on the key of a record.
+        """
         assert self.done is not None
         open_records = self.find_open(self.offset, self.done.end)
         return JournalPointer(

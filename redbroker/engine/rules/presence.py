@@ -47,7 +47,12 @@ class Suspects:
 
 
 def observe(suspects: Suspects, sighting: Sighting, now_s: float) -> Suspects:
-    """Return the suspects after a check. After one that has failed, pass an empty `Sighting`."""
+    """Return for how long each member has been seen without a connection, after a check with the result `sighting`.
+
+    A member that is no longer absent is dropped. All times begin again in a new era, which means that living members
+    may have lost their connections. A gap between checks counts at most `CREDIT_S_MAX`, because Redis or the network
+    may have stood still. After a check that has failed, pass an empty `Sighting`.
+    """
     earlier_absent_s = suspects.absent_s if sighting.era == suspects.era else {}
     credit_s = min(now_s - suspects.checked_s, CREDIT_S_MAX)
     absent_s = {}

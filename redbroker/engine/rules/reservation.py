@@ -49,7 +49,11 @@ def is_placeholder(member_id: str) -> bool:
 
 
 def reserve(group: AssignedGroup, event: Reserve, context: GroupContext) -> Step:
-    """Add or renew a placeholder. Raises NON_EMPTY_GROUP while the old name reads the topic."""
+    """Add or renew a placeholder in the old group of a rename. Raises NON_EMPTY_GROUP while that reads the topic.
+
+    A placeholder is a member that has all partitions of the topic and never revokes them, so that a process with the
+    old name gets none. It follows the epoch of the group at once, which is the response. Its session is renewed.
+    """
     _require_free(group, event)
     known = group.members.get(event.member_id)
     placeholder = replace(
@@ -66,7 +70,12 @@ def reserve(group: AssignedGroup, event: Reserve, context: GroupContext) -> Step
 
 
 def _require_free(group: AssignedGroup, event: Reserve) -> None:
-    """Raise if a member has one of the partitions. Until they are reserved, also raise if one waits for them."""
+    """Raise NON_EMPTY_GROUP unless the new name of a renamed group may reserve these partitions in the old group.
+
+    It may not if another member has one of them. A member that only subscribes to their topics prevents the first
+    reservation, but not later ones. The members that reserve for the same new name (placeholders with this client id)
+    share the partitions.
+    """
     is_reserved = False
     is_awaited = False
     is_owned = False

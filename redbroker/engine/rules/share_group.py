@@ -242,6 +242,7 @@ def apply_heartbeat(
         group = with_member(group, updated)
     sends_assignment = event.member_epoch == JOIN or event.topics is not None or updated.assigned != member.assigned
     response = HeartbeatResponse(member.id, updated.epoch, updated.assigned if sends_assignment else None)
+    # With the member's current epoch, `Groups.heartbeat` has renewed the session already.
     renews_session = event.member_epoch != member.epoch
     touched = frozenset({member.id}) if renews_session else frozenset()
     return Step(group, response, touched=touched)

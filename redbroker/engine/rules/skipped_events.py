@@ -92,7 +92,7 @@ class Ticket(NamedTuple):
 
 
 def read_ticket(headers: Iterable[tuple[str, bytes | None]]) -> Ticket | None:
-    """Return the ticket in the headers of a record, or None if they have no valid one."""
+    """Return the header that says which skipped event a record is a resent copy of; None without a valid one."""
     value = bytes(dict(headers).get(TICKET_HEADER) or b"")
     range_id, *numbers = value.split(b"/")
     if len(numbers) != 3 or not all(number.isdigit() and len(number) < 19 for number in numbers):
@@ -127,7 +127,11 @@ class SkippedRange:
         return min(self.skipped_count - self.resent_count, self.end - self.start)
 
     def extend(self, offset: int) -> bool:
-        """Count a further event of this type, and return True. Return False if the event needs a new range."""
+        """Count a further event of this type, and return True. Return False if the event needs a new range.
+
+        A closed range must not grow. A range whose type only the service can recognise (`BY_OFFSET`) must have no other
+        records in it, so it grows only by the very next offset.
+        """
         if offset < self.end:  # it was counted before a seek
             return True
         if self.is_closed or (self.found_by == BY_OFFSET and offset > self.end):
@@ -196,7 +200,10 @@ class Ledger:
         return not self.has_skips and self.reset_limit is None
 
     def encode(self) -> str:
-        """Return the end of the metadata, or an empty string if there is nothing to store."""
+        """Return the end of a commit's metadata: a JSON list, or an empty string if there is nothing to store.
+
+        Its items are known by position. The last two are optional, so `drops` is also written empty if a limit follows.
+        """
         if self.is_empty:
             return ""
         events = [[skipped.to_row() for skipped in self.ranges], self.overflow, self.cursors]
@@ -219,7 +226,13 @@ class Ledger:
         return len(self.encode()) + GROWTH_CHARACTERS * len(self.ranges)
 
     def take_over(self, offset: int, has_handler: Callable[[str], bool], is_declared: Callable[[str], bool]) -> None:
-        """Prepare for a member that reads on at `offset`. After a seek, that can be before the end of a range."""
+        """Adapt the stored ranges of skipped events to a member that gets the partition, and reads on at `offset`.
+
+        After a seek, that can be before the end of a range. Ranges that begin there or later are removed, because their
+        events are read again. So is such an `overflow`, which counts the events without a range. If the member has a
+        handler for the type of a range, the range ends at `offset` at the latest, and never grows again. Otherwise, the
+        range is marked if the topic declares its type by now.
+        """
         self.ranges = [skipped for skipped in self.ranges if skipped.start < offset]
         for skipped in self.ranges:
             if has_handler(skipped.type):
@@ -238,7 +251,10 @@ class Ledger:
         return False
 
     def add(self, event: SkippedRange, characters_max: int) -> None:
-        """Add a range with one event. If there is no room for it, only count the event."""
+        """Add a range with one skipped event. If the metadata has no room for it, only count it, in `overflow`.
+
+        Types that the topic declares get only a part of `characters_max`, so that room is left for unexpected ones.
+        """
         room = characters_max * DECLARED_SHARE if event.is_declared else characters_max
         # The first check saves measuring for each event of a type that has no room.
         is_full = self.overflow is not None and self._measured_characters > room
@@ -250,7 +266,7 @@ class Ledger:
             self._add_overflow(event)
 
     def _add_overflow(self, events: SkippedRange) -> None:
-        """Count the events of a range without their type."""
+        """Count skipped events for which the metadata has no room. Their number and span stay, but not their type."""
         earlier = self.overflow or Overflow(events.start, events.end, skipped_count=0, is_declared=True)
         self.overflow = Overflow(
             start=min(earlier.start, events.start),
@@ -288,7 +304,11 @@ class Ledger:
 
 
 def parse_ledger(metadata: str) -> Ledger:
-    """Return the ledger in the metadata of a commit. It is empty for the metadata of other clients."""
+    """Return what the metadata of a commit says about skipped and dropped records.
+
+    It is empty for the metadata of other clients, and if it is malformed. `cursors` say how far each range of skipped
+    events has been resent and handled, and `overflow` counts the events for which there was no room.
+    """
     _, _, stored = metadata.partition(PREFIX)
     if not stored:
         return Ledger()
@@ -306,7 +326,10 @@ def parse_ledger(metadata: str) -> Ledger:
 
 
 def _parse_drops(items: list[object]) -> dict[str, Drops]:
-    """Return the drops in the items that follow the cursors. What is malformed is left out."""
+    """Return the counts of dropped records by reason. What is malformed is left out.
+
+    `items` are the optional last items of the JSON in a commit, which any client can have written. The first has them.
+    """
     rows = items[0] if items and isinstance(items[0], dict) else {}
     drops = {}
     for reason, row in rows.items():
@@ -325,6 +348,7 @@ def _parse_reset_limit(items: list[object]) -> ResetLimit | None:
 
 
 def _parse_range(row: list[str | int]) -> SkippedRange:
+    """Decode a range of skipped events of one type from the row that `SkippedRange.to_row` has returned."""
     range_id, type_name, found_by = map(str, row[:3])
     start, end, skipped_count, resent_count, flags = map(int, row[3:8])
     return SkippedRange(
@@ -358,6 +382,7 @@ def read_ledgers(commits: Mapping[TopicPartition, HasMetadata]) -> dict[TopicPar
     A seek or a rename commits `ledger.encode()` as the metadata of the new offsets.
     """
     ledgers = {partition: parse_ledger(commit.metadata) for partition, commit in commits.items()}
+    # How far skipped events were resent and handled is in the commits of another topic, which has their copies.
     cursors = collect_cursors(ledgers.values())
     for ledger in ledgers.values():
         ledger.remove_resent(cursors)

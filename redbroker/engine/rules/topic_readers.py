@@ -29,7 +29,12 @@ TopicReaders = Mapping[str, TopicReader]
 
 
 def add_reader(readers: TopicReaders, reader: TopicReader, topics: Collection[str], now_ms: int) -> TopicReaders:
-    """Return the readers by topic after a process has subscribed. `topics` are all that it reads in this group."""
+    """Return the last reading process of each topic, after the process `reader` has subscribed to `topics`.
+
+    These are all that it reads in this group. If it takes a topic over from a process of the same service, the other
+    topics of that process get `replaced_ms`: the new version may no longer read them. A process with one topic is not
+    stored, because it has no other topic to leave behind. Only the newest `TOPICS_MAX` entries are kept.
+    """
     predecessors = {readers[topic] for topic in topics if topic in readers} - {reader}
     updated = {}
     for topic, earlier in readers.items():
@@ -42,7 +47,12 @@ def add_reader(readers: TopicReaders, reader: TopicReader, topics: Collection[st
 
 
 def remove_reader(readers: TopicReaders, topics: Collection[str], now_ms: int, *, has_expired: bool) -> TopicReaders:
-    """Return the readers after members with these topics have gone. Only those that an update has stopped remain."""
+    """Return the last reading process of each topic, after members that read `topics` have gone.
+
+    An entry that stays can make its topic count as no longer read by the service. So it is dropped unless an update can
+    have stopped the members: if their session has expired, as in a crash, or if they have run beside their replacement
+    for more than `UPDATE_MS`, and so were another kind of process.
+    """
     remaining = {}
     for topic, reader in readers.items():
         has_outlasted_update = 0 < reader.replaced_ms < now_ms - UPDATE_MS

@@ -202,6 +202,7 @@ def leave(group: StreamsGroup, member: Member, event: StreamsHeartbeat) -> Step:
     response = StreamsResponse(event.member_epoch)
     if event.member_epoch != LEAVE_STATIC:
         return Step(remove_members(group, {member.id}), response)
+    # It will come back at epoch 0, so its tasks count as assigned since that epoch.
     since = dict.fromkeys(member.assigned.active, 0)
     absent_member = replace(member, epoch=LEAVE_STATIC, state=STABLE, revoking=NO_TASKS, revoke_by_ms=None, since=since)
     return Step(replace(group, members={**group.members, absent_member.id: absent_member}), response)
@@ -239,6 +240,7 @@ def apply_heartbeat(
         )
 
     tasks_changed = member.assigned != old_member.assigned
+    # A new `endpoints_epoch` makes the responses to all members list again which endpoint has which partitions.
     endpoints_epoch = group.endpoints_epoch
     if member.client.endpoint != old_member.client.endpoint or (tasks_changed and member.client.endpoint):
         endpoints_epoch += 1
@@ -253,6 +255,7 @@ def apply_heartbeat(
     response = build_response(group, member, event, tasks_changed, assignment_in_ms=max(0, assignment_due_ms - now_ms))
     if group == old_group:
         group = old_group  # the same object means that nothing needs to be stored
+    # With the member's current epoch, `Groups.heartbeat` has renewed the session already.
     renews_session = event.member_epoch != old_member.epoch or event.member_epoch == JOIN
     touched = frozenset({member.id}) if renews_session else frozenset()
     return Step(group, response, touched=touched)
@@ -353,7 +356,8 @@ def build_response(
 ) -> StreamsResponse:
     """Return the response to a heartbeat that was applied, without the tasks and endpoints that the member knows.
 
-    `assignment_in_ms` is the time until the next target may be computed.
+    `assignment_in_ms` is the time until the next target may be computed. `wait_ms` in the response says after what time
+    the member may get other tasks: 0 while it is on the way to its target, and None if no change is expected.
     """
     # A member that reports other tasks may have lost a response. Kafka does not send them again; see the API's module.
     knows_tasks = event.member_epoch != JOIN and not tasks_changed and event.owned in (None, member.assigned)
