@@ -58,10 +58,10 @@ REDIRECTING_ERRORS = TRANSIENT | {"MOVED"}
 class AckedCommand(Command):
     """A script call whose result is `(reply, number of replicas that have acknowledged)`."""
 
-    __slots__ = ("deadline_s", "names", "pipeline", "replicas", "reply", "waits")
+    __slots__ = ("deadline_s", "pipeline", "replica_names", "replicas", "reply", "waits")
 
     deadline_s: float
-    names: tuple[Names, ...] | None
+    replica_names: tuple[Names, ...] | None
     """The replicas that can acknowledge it; None: every replication client."""
     pipeline: AckedPipeline
     replicas: int
@@ -104,7 +104,7 @@ class Wait(ControlCommand):
     def __init__(self, pipeline: AckedPipeline, replicas: int, timeout_ms: int) -> None:
         super().__init__(asyncio.get_running_loop(), payload=encode_wait(replicas, timeout_ms))
         self.pipeline = pipeline
-        self.with_role = pipeline.names is not None
+        self.with_role = pipeline.replica_names is not None
 
     def receive(self, reply: Any) -> None:
         """Pass the reply, the number of clients that have acknowledged, to the pipeline.
@@ -160,7 +160,7 @@ class AckedPipeline(Pipeline):
         super().__init__(router, address)
         self.executed: list[AckedCommand] = []
         """Scripts that have run and whose WAIT has not returned."""
-        self.names: tuple[Names, ...] | None = ()
+        self.replica_names: tuple[Names, ...] | None = ()
         """The node's replicas. None: their names are unknown, and every replication client counts."""
         self.non_replicas = b""
         """The other replication clients, in the form that scripts expect."""
@@ -203,14 +203,15 @@ class AckedPipeline(Pipeline):
     def _add_to_next_group(self, command: Command) -> None:
         """Add a command to the group that is sent together, with one WAIT, after this event loop iteration.
 
-        The command fails instead if the group already has `storage_pending_max` commands.
+        A script remembers which replicas the node has now. After the WAIT, `_end_acked` notices by this whether they
+        have changed. The command fails instead if the group already has `storage_pending_max` commands.
         """
         if len(self._next_group) >= self._pending_max:
             command.fail_queue_full()
             return
         if isinstance(command, AckedCommand):
             command.pipeline = self
-            command.names = self.names
+            command.replica_names = self.replica_names
         self._next_group.append(command)
         self._send_group_soon()
 
@@ -227,8 +228,9 @@ class AckedPipeline(Pipeline):
     def _send_group(self) -> None:
         """Send the commands that were collected since the last call, followed by one WAIT.
 
-        The WAIT also covers earlier scripts that too few replicas have acknowledged so far. Nothing is sent while
-        too many earlier WAITs are pending: the next reply to one of them schedules this call again.
+        The WAIT also covers earlier scripts that too few replicas have acknowledged so far. Nothing is sent while too
+        many earlier WAITs are pending: the next reply to one of them schedules this call again. ROLE follows the WAIT
+        if replicas are known by name, to show which of the counted clients are replicas.
         """
         self._send_scheduled = False
         connection = self.connection
@@ -262,7 +264,8 @@ class AckedPipeline(Pipeline):
         client_count = self._awaited_replicas + self._non_replica_count
         fewest_needed = min(script.replicas for script in waiting)
         if self._needs_fewer_than_all(fewest_needed):
-            # Such a script also waits for all replicas that are in sync, as in Kafka.
+            # A script that needs fewer replicas than there are also waits for all that are in sync, as in Kafka. The
+            # unknown clients are those that are neither known replicas nor in sync.
             self._awaited_replicas = max(self._awaited_replicas, len(self.in_sync.members))
             client_count = max(client_count, self._awaited_replicas + self._unknown_client_count)
         return client_count, WAIT_SLICE_MS
@@ -271,9 +274,9 @@ class AckedPipeline(Pipeline):
         """Return whether a script that needs `replicas` acknowledgements needs fewer than the node has replicas.
 
         Such a script must also wait for all replicas that are in sync, because a failover can promote any of them. The
-        result is False if the node's replicas are unknown (`names` is None).
+        result is False if the node's replicas are unknown (`replica_names` is None).
         """
-        return self.names is not None and replicas < max(len(self.names), len(self.in_sync.members))
+        return self.replica_names is not None and replicas < max(len(self.replica_names), len(self.in_sync.members))
 
     def _needs_more_than_all(self, replicas: int) -> bool:
         """Return whether a script would wait in vain: a replica was removed, or its slot came from a master with more.
@@ -297,7 +300,7 @@ class AckedPipeline(Pipeline):
 
     def count_all_clients(self) -> None:
         """Count every replication client as a replica from now on."""
-        self.names = None
+        self.replica_names = None
         self.non_replicas = b""
         self._non_replica_count = 0
 
@@ -320,7 +323,9 @@ class AckedPipeline(Pipeline):
     def end_group(self, role: Any) -> None:
         """Decide about the scripts that the last WAIT has covered, and schedule the next group.
 
-        `role` is the reply to the ROLE that directly followed this WAIT, or None if none was sent.
+        These are the scripts of its own group, and earlier ones that too few replicas had acknowledged. `_wait_count`
+        has the reply to that WAIT: a number of replication clients, or an error. `role` is the reply to the ROLE that
+        directly followed it, or None if none was sent.
         """
         if self.connection is None:
             return  # `lost` handles the scripts
@@ -329,7 +334,7 @@ class AckedPipeline(Pipeline):
         self.executed = []
         earlier_scripts = self._unacked
         self._unacked = []
-        if is_refusal(self._wait_count):
+        if is_refusal(self._wait_count):  # WAIT is forbidden or unknown
             self._fail_without_wait(earlier_scripts + scripts, error_message=str(self._wait_count))
         elif not isinstance(self._wait_count, int):
             # An error: the node is no longer a master, and the next master may not have these writes.
@@ -341,24 +346,31 @@ class AckedPipeline(Pipeline):
                 self._router.masters.count_all_clients(f"{self.address} rejects ROLE ({role})")
             is_master = isinstance(role, list) and role[0] == b"master"
             clients = role[2] if is_master else []  # a master replies [role, offset, replication clients]
-            if self.names is not None and len(clients) < self._listed_client_count:
+            if self.replica_names is not None and len(clients) < self._listed_client_count:
                 # WAIT may have counted a connection that has closed since. The next WAIT decides.
                 self._wait_count = 0
+                # For so long, the topology is read again whenever a script must keep waiting.
                 self._lost_client_until_s = self._loop.time() + LOST_CLIENT_S
             self._listed_client_count = len(clients)
             if earlier_scripts and clients:
                 earlier_scripts = self._end_replicated(earlier_scripts, clients)
             self._end_acked(earlier_scripts + scripts, clients)
             if self._unacked:
+                # Those that wait on can also end when all clients have passed this offset (`_end_replicated`).
                 for script in scripts:
                     script.offset = role[1] if is_master else UNREACHED_OFFSET
-        if self._unverified:
+        if self._unverified:  # acknowledged late, so a failover in between must be ruled out
             self._start_verification()
         if self._next_group or self._unacked:
             self._send_group_soon()
 
     def _end_replicated(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> list[AckedCommand]:
-        """Decide about the first scripts, whose offsets all replication clients have passed. Return the others."""
+        """Decide about the first scripts, whose offsets all replication clients have passed. Return the others.
+
+        WAIT is always for the newest write, so under load it may never count a replica that is a little behind. An
+        older script is safe nevertheless when the offsets in ROLE (`clients`) have reached the master's offset after
+        it. `scripts` are in the order in which they have run.
+        """
         lowest_offset = min(int(offset) for _, _, offset in clients)
         replicated = list(takewhile(lambda script: script.offset <= lowest_offset, scripts))
         if replicated:
@@ -369,7 +381,11 @@ class AckedPipeline(Pipeline):
         return scripts[len(replicated) :]
 
     def _fail_without_wait(self, scripts: list[AckedCommand], error_message: str) -> None:
-        """Fail scripts that have run, because Redis has rejected the WAIT that counts their replicas."""
+        """Fail scripts that have run, because Redis has rejected the WAIT that counts their replicas.
+
+        An error of unknown meaning may come from a proxy's broken connection to its server, so a new connection is
+        tried.
+        """
         _, reason = translate(error_message)
         message = (
             "The master has the write, but acks=all cannot count its replicas, because Redis does not run WAIT."
@@ -385,14 +401,16 @@ class AckedPipeline(Pipeline):
         """Decide for each script, after a WAIT, whether it ends now or keeps waiting for replicas.
 
         `clients` are the replication clients that ROLE has listed. A script that too few replicas have acknowledged
-        waits for the next WAIT, or ends with that number if it has timed out. A script that enough have acknowledged
-        ends at once if its WAIT followed it directly. Otherwise the node may have followed another master in between
-        and lost the writes, so the script ends only after the replication id was found unchanged.
+        waits for the next WAIT. It ends with that number if it has timed out, or needs more than the node has. A script
+        that enough have acknowledged ends at once if its WAIT followed it directly. Otherwise the node may have
+        followed another master in between and lost the writes, so the script ends only after the replication id was
+        found unchanged.
         """
-        names = self.names
+        names = self.replica_names
         acked = count_acked(clients, self._wait_count, names)
         if names is not None:
             all_are_acked_replicas = acked == len(clients) == self._wait_count
+            # The usual case needs no update: there was no other client before, and there is none now.
             if self._non_replica_count or self.non_replicas or not all_are_acked_replicas:
                 self._note_non_replicas(clients, names, acked)
         self.in_sync.add_caught_up(clients)
@@ -402,7 +420,7 @@ class AckedPipeline(Pipeline):
         for script in scripts:
             if script.done():
                 continue
-            if script.names is not names:  # the node's replicas have changed since the script was sent
+            if script.replica_names is not names:  # the node's replicas have changed since the script was sent
                 names = self._update_replica_names(script)
                 acked = count_acked(clients, self._wait_count, names)
             script_acks = acked
@@ -433,26 +451,28 @@ class AckedPipeline(Pipeline):
         script.waited_again = True
         self._unacked.append(script)
         masters = self._router.masters
+        # A replica has just disconnected. A Redis Cluster (only it has `replica_counts`) may report that it has left
+        # for good. Then the script need not wait for it.
         if masters.replica_counts and self._loop.time() < self._lost_client_until_s:
             masters.refresh_soon()
 
     def _update_replica_names(self, script: AckedCommand) -> tuple[Names, ...] | None:
-        """Return the replicas that can acknowledge a script, and store them in `script.names`.
+        """Return the replicas that can acknowledge a script, and store them in `script.replica_names`.
 
         Call it if the node's replicas have changed since the script was sent. Usually the script keeps the replicas
         that the node had then, so those added since do not count. It gets the present replicas instead if either list
         is unknown, if its own list is too short, or if a replica in it is gone.
         """
-        names_when_sent = script.names
-        present_names = self.names
+        names_when_sent = script.replica_names
+        present_names = self.replica_names
         if (
             names_when_sent is None
             or present_names is None
             or len(names_when_sent) < script.replicas
             or not set(names_when_sent) <= set(present_names)
         ):
-            script.names = present_names
-        return script.names
+            script.replica_names = present_names
+        return script.replica_names
 
     def _note_non_replicas(self, clients: Sequence[Sequence[bytes]], names: tuple[Names, ...], acked: int) -> None:
         """Note the replication clients that are no known replicas, so that the next WAIT asks for that many more.
@@ -462,6 +482,7 @@ class AckedPipeline(Pipeline):
         """
         self._non_replica_count = max(0, self._wait_count - acked)
         acked_or_in_sync = count_acked(clients, self._wait_count, {*names, *self.in_sync.members})
+        # `_plan_wait` adds this count instead if it waits for all replicas that are in sync.
         self._unknown_client_count = max(0, self._wait_count - acked_or_in_sync)
         now = self._loop.time()
         other_clients = non_replicas(clients, names)
@@ -499,7 +520,7 @@ class AckedPipeline(Pipeline):
                 if not script.done():
                     script.set_result((script.reply, script.acked))
             return
-        self._unverified = unverified
+        self._unverified = unverified  # so that they run again, too
         self._run_all_again()
 
     def _run_all_again(self) -> None:

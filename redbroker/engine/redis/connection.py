@@ -124,7 +124,9 @@ class Connection(asyncio.BufferedProtocol):
     def submit(self, command: Command) -> None:
         """Send a command with the others of this event loop iteration, or at once if it is a lone `PromptCommand`.
 
-        It fails if more than `storage_pending_max` commands are pending.
+        A `PromptCommand` is one whose latency matters. It is written at once if no other command is pending, unless its
+        caller will submit another one and flush both (`is_followed`). Any command but a control command fails if
+        `storage_pending_max` commands are pending.
         """
         pending = self.pending
         if len(pending) >= self._pending_max and not isinstance(command, ControlCommand):
@@ -138,7 +140,7 @@ class Connection(asyncio.BufferedProtocol):
             self._unsent += payload  # type: ignore[arg-type]
             self._has_large_segments = True
         if type(command) is PromptCommand:
-            command.is_alone = len(pending) == 1
+            command.is_alone = len(pending) == 1  # then its reply goes to its callback without a delay
             if command.is_alone and not command.is_followed:
                 self.flush()
                 return
@@ -222,7 +224,11 @@ class Connection(asyncio.BufferedProtocol):
         self._ping_if_idle()
 
     def _ping_if_idle(self) -> None:
-        """Send PING if nothing is pending and the server has been silent for too long. Schedule the next check."""
+        """Send PING if nothing is pending and the server has been silent for too long. Schedule the next check.
+
+        The PING keeps gateways and proxies from closing the connection. An idle process allows a longer silence
+        (`silence_max_s`).
+        """
         if self.closed.is_set():
             return
         delay_s = self.last_reply_s + max(IDLE_S, self.owner.silence_max_s) - self._loop.time()
@@ -377,8 +383,9 @@ async def _log_in(
         check_login(address, access, connection.login, arguments[0], reply)
     for reply in replies:
         check_availability(reply, connection.login)
+    # The server has replied to the first command with an error, and has then closed the connection.
     if isinstance(replies[0], hiredis.ReplyError) and len(replies) > 1 and isinstance(replies[1], OSError):
-        raise build_rejection(replies[0], connection.login)  # its last words say more than the closed socket
+        raise build_rejection(replies[0], connection.login)  # that error says more than the closed socket
     connection.first_replies = replies[len(login_commands) :]
 
 
@@ -469,7 +476,7 @@ def check_login(address: Address, access: Access, login: Login, command: Argumen
         return  # the user has not configured this password, and the server needs none
     if command == "AUTH" or error_message.startswith("NOAUTH"):
         if access.credentials is not None:
-            access.credentials.expire()
+            access.credentials.expire()  # the next connection asks the provider for a new login
         message = _explain_login_error(address, access, login, error_message)
         raise StorageError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, message)
     if command == "SELECT":

@@ -214,6 +214,7 @@ async def _ask_cluster_node(address: Address, access: Access, timeout_s: float) 
     CLUSTER SLOTS omits unreachable replicas. These are read from CLUSTER SHARDS or, if that is not enough, from
     CLUSTER NODES. If both are forbidden, they stay unknown.
     """
+    # With `optional=1`, the last command may be forbidden. Its reply is None then.
     slots, info, shards = await ask(address, access, *CLUSTER_COMMANDS, timeout_s=timeout_s, optional=1)
     nodes = None
     if needs_node_list(info, shards):
@@ -247,6 +248,7 @@ def parse_cluster_topology(
     if not topology.masters:
         raise ConnectionError("its cluster serves no slots yet, or it was removed from its cluster")
     has_all_nodes = isinstance(nodes_reply, bytes) or not needs_node_list(info_reply, shards_reply)
+    # With this flag, a node that is not listed counts as removed. A server that is cut off cannot know that.
     return replace(topology, lists_all_nodes=has_all_nodes and info.get("cluster_state") == "ok")
 
 

@@ -137,7 +137,8 @@ class EmbeddedServer:
     async def _until_closed(self, presence: Connection) -> None:
         """Wait until the connection `presence` closes, which means that the server has died.
 
-        Meanwhile, check every few seconds whether the server can free disk space or memory.
+        That is the connection which this process keeps open while it uses the server. Meanwhile, check every few
+        seconds whether the server can free disk space or memory.
         """
         delay_s = CHECK_S
         while True:
@@ -171,6 +172,7 @@ class EmbeddedServer:
             if not wastes_disk or info.get("aof_rewrite_in_progress") == "1":
                 return CHECK_S
             await connection.ask(("BGREWRITEAOF",))  # an error if another process was first
+            # If the previous rewrite has failed, this one probably will, too.
             return CHECK_S if info.get("aof_last_bgrewrite_status") == "ok" else RETRY_S
 
     async def leave(self) -> None:
@@ -242,7 +244,10 @@ class EmbeddedServer:
             yield
 
     async def _connect(self) -> Connection | None:
-        """Connect to a running server. Returns None if there is none."""
+        """Connect to a running server, and return the connection by which it counts this process as a user.
+
+        Returns None if there is no server. Waits while one loads its data or stops. Raises `StorageError` if it hangs.
+        """
         deadline = time.monotonic() + LOAD_S_MAX
         while time.monotonic() < deadline:
             try:
@@ -377,6 +382,7 @@ class EmbeddedServer:
             return
         if replace:
             self.socket.unlink(missing_ok=True)
+        # With `replace`, the server is about to start, so its socket does not exist yet.
         if replace or real_socket.exists():
             with contextlib.suppress(FileExistsError):
                 self.socket.symlink_to(real_socket.resolve())

@@ -225,6 +225,7 @@ async def _inspect_replica(address: Address, storage: RedisStorage, settings: Se
     findings = check_replica(str(address), info, config, voters=storage.keeps_in_sync)
     findings += _check_for_voters(storage, str(address), info, config)
     result = read_check_reply(check_reply, requests)
+    # Some commands could be checked only with fewer arguments. Of those, only the essential ones are reported.
     denied = result.denied | result.denied_with_fewer_arguments.intersection([*CORE_COMMANDS, *RECORD_COMMANDS])
     if rules := find_missing_rules(denied, settings):
         sentence = f"on this replica, the Redis user lacks {' '.join(rules)}"

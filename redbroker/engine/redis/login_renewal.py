@@ -34,6 +34,7 @@ async def renew_logins(access: Access, connections: Callable[[], Iterable[tuple[
 
 
 async def _renew(access: Access, connections: Callable[[], Iterable[tuple[Address, Connection]]]) -> None:
+    """Read the login, and send AUTH on each open connection that has another one. After an error, the old one stays."""
     try:
         login = await access.login()
     except StorageError as error:

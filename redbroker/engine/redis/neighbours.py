@@ -207,6 +207,7 @@ class Evictable:
         """Estimate the bytes of other programs' keys with an expiry, from about `keys_max` keys of each database.
 
         Returns None if they cannot be measured. After Redis has refused that, it is not tried again for `REFUSED_S`.
+        `routing_key` only selects the master.
         """
         if time.monotonic() < self._next_sample_allowed_s:
             return None

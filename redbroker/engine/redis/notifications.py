@@ -104,7 +104,11 @@ class RedisNotifications(Notifications):
             self._subscribe_soon()
 
     def _resubscribe(self, names: Iterable[bytes]) -> None:
-        """Subscribe to channels again after a delay. The waiters of those that were active read again at once."""
+        """Subscribe to channels again after a delay. The waiters of those that were active read again at once.
+
+        They read again because a notification may be missing. A `subscription_number` of 0 means that a channel has no
+        active subscription.
+        """
         for name in names:
             channel = self._channels.get(name)
             if channel is not None:
@@ -137,7 +141,7 @@ class RedisNotifications(Notifications):
         if self._storage.service:
             subscribed = [name for name, channel in self._channels.items() if channel.subscription_number]
             for name in subscribed:
-                self.handle_confirmed(name)
+                self.handle_confirmed(name)  # this lets its waiters read again
 
     def _subscribe_soon(self) -> None:
         """Start the task that subscribes the channels without a subscription, unless it runs or there are none."""
@@ -154,12 +158,13 @@ class RedisNotifications(Notifications):
             for name in self._unsubscribed:
                 by_master.setdefault(self._storage.master_of(name), []).append(name)
             await asyncio.gather(*(self._subscribe_at(address, names) for address, names in by_master.items()))
-            self._delays_next_attempt = True
+            self._delays_next_attempt = True  # until Redis confirms a subscription
 
     async def _subscribe_at(self, address: Address, names: list[bytes]) -> None:
         """Subscribe to channels at one master, and connect first if necessary.
 
-        If connecting fails, the channels stay in `_unsubscribed`, so that the caller tries again.
+        If connecting fails, the channels stay in `_unsubscribed`, so that the caller tries again. A rejection that an
+        operator must repair is logged as a warning, once for each master.
         """
         subscriber = self._subscribers.get(address)
         if subscriber is None:

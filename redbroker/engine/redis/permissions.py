@@ -190,7 +190,9 @@ def _check_master(
     """Judge one master by its replies to the probes, and update `config_access` of the storage.
 
     Raises `StorageError` if the master cannot be used. `requests` maps each argument that was passed to
-    `PERMISSION_CHECK_SCRIPT` to its command. `unneeded` are the commands that may be missing without a finding.
+    `PERMISSION_CHECK_SCRIPT` to its command. `unneeded` are the commands that may be missing without a finding. The
+    replies `server` and `crdt` are sections of INFO, and `identity` shows whether scripts may run INFO. `EVAL` is that
+    of the permission check. The others are from commands that were simply tried.
     """
     server_info = replies.pop("server", None)
     crdt_info = replies.pop("crdt", None)
@@ -207,6 +209,7 @@ def _check_master(
         raise _build_permissions_error(server, [missing_rule])
     result = read_check_reply(replies.get("EVAL"), requests)
     _update_config_access(storage.config_access, result, errors)
+    # A command that could be checked only with fewer arguments stops the start only if it is essential.
     lacks_core_command = result.denied_with_fewer_arguments & CORE_COMMANDS
     if find_missing_rules(result.denied, settings) or lacks_core_command:
         all_denied = result.denied | result.denied_with_fewer_arguments
@@ -238,7 +241,12 @@ def _update_config_access(access: ConfigAccess, result: CheckResult, errors: Map
 def _check_missing_commands(
     server: str, result: CheckResult, errors: Mapping[str, str], unneeded: set[str]
 ) -> list[Finding]:
-    """Return a finding for each command that a master does not run. Raise `StorageError` if one is essential."""
+    """Return a finding for each command that a master does not run. Raise `StorageError` if one is essential.
+
+    `errors` has the error messages of the commands that were tried and refused. `result` is what Redis has reported
+    without running them. Commands in `unneeded` are left out. A missing command is only a note if RedBroker can do
+    without it (`COSTS_IF_MISSING`).
+    """
     reasons = {}
     forbidden_names = set()  # those that the ACL of the user forbids
     for name, error_message in errors.items():

@@ -175,8 +175,8 @@ class Pipeline(Owner):
         self.error = None
         self._hangs_since_s = None
         self._send = self._start_sending(connection)
-        self.submit = self._send
-        self.reroute()
+        self.submit = self._send  # during a hang, `submit` is replaced, and later restored from `_send`
+        self.reroute()  # submits the queued commands
 
     def _start_sending(self, connection: Connection) -> Callable[[Command], None]:
         """Prepare a new connection, and return the function that submits commands to it."""
@@ -253,7 +253,7 @@ class Pipeline(Owner):
             self._set_retry_deadline(command)
             self._queue.append(command)
             self.connect()
-            self.sending()
+            self.sending()  # starts the timer that checks the deadlines
 
     def _set_retry_deadline(self, command: Command) -> None:
         """Set the time at which a command's retries end, unless it has one. Make sure that the timer notices it."""
@@ -275,10 +275,10 @@ class Pipeline(Owner):
         if connection is not self.connection:  # lost during its login
             super().lost(connection, error)
             return
-        self._check_recovery(connection)
+        self._check_recovery(connection)  # a reply since the last check ends a hang
         self.connection = None
         self.error = error
-        # A node that hung has been unavailable since its silence began.
+        # A node that hung has been unavailable since its silence began. Reads that fail fast count from this time.
         self._closed_since_s = self._loop.time() if self._hangs_since_s is None else self._hangs_since_s
         if not self.retired:
             self._router.stats.lost += 1
@@ -287,17 +287,18 @@ class Pipeline(Owner):
         log.log(level, "The connection to Redis %s was lost: %s", self.address, error)
         self._requeue_or_fail(self._take_unanswered(connection), error)
         self._router.masters.refresh_soon()
-        if self.retired:
+        if self.retired:  # no longer a master, so other nodes get the queued commands
             self.reroute()
         else:
             self.connect()
-            self.sending()
+            self.sending()  # starts the timer that checks the deadlines
 
     def _requeue_or_fail(self, commands: Iterable[Command], error: Exception) -> None:
         """Put the unanswered commands of a lost connection at the front of the queue, or fail them.
 
-        A command fails if it must not run twice, if it has timed out, or if an earlier script for its log has failed.
-        If its slot has a `RetryQueue`, it goes there instead.
+        A command fails if it must not run twice, if it has timed out, or if an earlier script with the same first key
+        (`ordered_by`) has failed: no batch may be stored without the one before it. If other commands of its slot are
+        being retried, it joins their `RetryQueue` instead. Control commands get `error` as their result.
         """
         requeued: list[Command] = []
         failed_keys: set[bytes] = set()
@@ -359,7 +360,7 @@ class Pipeline(Owner):
         """Fail the queued and pending commands whose time is up, and start the timer again if commands remain."""
         self._timer = None
         now = self._loop.time()
-        if self._queue:
+        if self._queue:  # there is no connection, so a failover may have replaced the node
             self._router.masters.refresh_soon()
         if self._queue and (self._queue[0].done() or self._next_expiry_s <= now):
             self._expire_queued(now)
@@ -369,7 +370,11 @@ class Pipeline(Owner):
             self.sending()
 
     def _expire_queued(self, now: float) -> None:
-        """Fail the commands whose retries have ended, and later ones for the same log."""
+        """Fail the queued commands whose retries have ended, and drop those that have ended otherwise.
+
+        Later scripts with the same first key (`ordered_by`) fail too, so that no batch is stored without the one before
+        it. `_is_starting` lets all commands wait for a pipeline's first connection.
+        """
         queued = self._queue
         self._queue = deque()
         failed_keys: set[bytes] = set()
@@ -380,7 +385,7 @@ class Pipeline(Owner):
             key = command.ordered_by
             may_wait = self._is_starting or (command.retry_until_s or 0) > now
             if may_wait and key not in failed_keys:
-                self._set_retry_deadline(command)
+                self._set_retry_deadline(command)  # it keeps its deadline; this lowers `_next_expiry_s`
                 self._queue.append(command)
                 continue
             self._fail_unreachable(command)

@@ -60,6 +60,12 @@ async def read_stalled_slots(pipelines: Collection[Pipeline], wait_s: float) -> 
 
 
 async def _watch_open_slots(pipeline: Pipeline, wait_s: float) -> set[int]:
+    """Return the slots whose move away from this master has stalled.
+
+    Such a slot is marked as migrating both before and after `wait_s`, and no MIGRATE has succeeded in between. A
+    command that fails or times out counts as an empty reply.
+    """
+
     async def ask(*command: Argument) -> bytes:
         call = pipeline.send_control(*command)
         if call is None:

@@ -72,7 +72,12 @@ class ReplicaCounts:
         return self._is_counting and not (self._storage.cluster and self._storage.lists_unreachable)
 
     async def start(self) -> None:
-        """Count the replicas now and whenever the topology is read again. Log later changes of missing replicas."""
+        """Count the replicas now and whenever the topology is read again. Log later changes of missing replicas.
+
+        Nothing is counted if the setting `replicas` has the number, or on a managed service. The count is stored in
+        Redis if the servers report only connected replicas: a process that starts later must know of those that are
+        down.
+        """
         if self._storage.cluster:
             await check_replica_names(self._storage)
         if self._is_storing:
@@ -97,8 +102,13 @@ class ReplicaCounts:
         return self._interval_s * multiplier
 
     async def _poll(self) -> None:
+        """Bring the topology up to date, and exchange the highest replica count with Redis unless the process is idle.
+
+        After a full discovery of a cluster, also check that its masters list their replicas under the known addresses.
+        """
         storage = self._storage
-        if self._missing and not storage.lists_unreachable:  # an idle poll would not notice its promotion
+        # A missing replica may have been promoted. An idle process asks only the old master, and would not notice.
+        if self._missing and not storage.lists_unreachable:
             storage.idleness.wake_soon()
         has_discovered = await storage.topology_check.poll()
         if has_discovered and storage.cluster:
@@ -121,6 +131,7 @@ class ReplicaCounts:
         await repeat("The check for a failover", self._look_for_failover, lambda: WATCH_S * self.interval_multiplier())
 
     async def _look_for_failover(self) -> None:
+        """Read the topology again if the master lacks replicas, or did at the last call: one may have been promoted."""
         if self._storage.idleness.is_idle:
             return
         info = await self._storage.call(self._key, "INFO", "replication")
@@ -135,12 +146,15 @@ class ReplicaCounts:
         """Count the replicas of each master in a new topology, and pass the counts to `durability`.
 
         Unverified replicas are replication clients that this process cannot reach to ask what they are. They are added
-        to the count only while they are connected.
+        to the count only while they are connected. A Redis Cluster that also lists unreachable replicas is believed, so
+        its counts can fall. Elsewhere a removed replica looks like one that is down, so the highest count that any
+        process has seen applies.
         """
         self._update_recognized(topology)
         believes_cluster = topology.cluster and topology.lists_unreachable
         if believes_cluster:
             counts = self._storage.masters.shard_members.count_replicas(topology)
+            # With these, a write stops waiting for a replica that has left for good.
             self._storage.masters.replica_counts = {master.address: count for master, count in counts.items()}
         else:
             counts = {master: max(self._count_replicas(master), self._stored_count) for master in topology.masters}
@@ -198,7 +212,11 @@ class ReplicaCounts:
         return missing
 
     def _log_missing(self, topology: Topology) -> None:
-        """Log each master whose number of missing replicas has changed. In a cluster, the change must have lasted."""
+        """Log each master whose number of missing replicas has changed. In a cluster, the change must have lasted.
+
+        The servers of a cluster disagree for some seconds after a change. `_missing` has the numbers of connected and
+        expected replicas that were last reported, and `_changed_since_s` the time since when the present ones differ.
+        """
         missing = self._find_missing(topology)
         now_s = asyncio.get_running_loop().time()
         delay_s = SETTLING_POLLS * self._interval_s if topology.cluster and topology.lists_unreachable else 0.0
@@ -231,7 +249,8 @@ class ReplicaCounts:
     async def _store_count(self, *, include_loading: bool, fail_fast: bool = False) -> None:
         """Raise the count in Redis to that of the master with the fewest replicas, and keep the stored result.
 
-        `include_loading`: whether replicas count that still load their first copy.
+        `include_loading`: whether replicas count that still load their first copy. A process that starts while a
+        replica is down learns from the stored count that acks=all must wait for it.
         """
         counts = []
         for master in self._storage.topology.masters:

@@ -78,13 +78,14 @@ class ReplicasInSync:
         self._removed = set()
         if are_all:
             self._removed = {*self.members, *self._former} - {replica.names for replica in replicas}
+        # Forget the former members that are gone for good, or have left long ago. If listed, they join like new ones.
         for names in self._former.keys() - self.members.keys():
             if names in self._removed or now - self._former[names].left_s >= REJOIN_SILENT_S:
                 del self._former[names]
         self._promoted.intersection_update(self._former)
         running = set()
         for replica in replicas:
-            if replica.address is None:
+            if replica.address is None:  # a cluster lists it, but it is unreachable
                 continue
             running.add(replica.names)
             former = self._former.get(replica.names)
@@ -110,7 +111,7 @@ class ReplicasInSync:
         required_offset = highest_offset
         if recent_offset_age_s < SLOW_S:
             required_offset = min(self._recent_offset, highest_offset)
-        if recent_offset_age_s >= SLOW_S / 2:
+        if recent_offset_age_s >= SLOW_S / 2:  # the offset that later calls require
             self._recent_offset = highest_offset
             self._recent_offset_s = now
         for names in list(self._former):
@@ -130,7 +131,7 @@ class ReplicasInSync:
             return
         now = self._loop.time()
         highest_offset = max(int(offset) for _, _, offset in clients)
-        if highest_offset == self._highest_offset:
+        if highest_offset == self._highest_offset:  # no replica has acknowledged anything new
             return
         if now - self._last_progress_s > SLOW_S:
             for names in self._former.keys() - self._promoted:
@@ -163,12 +164,13 @@ class ReplicasInSync:
         grace_s = 0.0
         while names in self._missing:
             grace_s = await self._find_grace_s(self.members[names], grace_s)
+            # A replica that a Redis Cluster has removed is a master because it was reset. That is no failover.
             if names in self._removed and grace_s > SLOW_S:
                 grace_s = 0.0
             if names in self._missing and self._loop.time() - began_s >= grace_s:
                 self._remove(names, was_promoted=grace_s > SLOW_S)
                 break
-            self._refresh()
+            self._refresh()  # of the topology, which shows a failover
             await asyncio.sleep(CHECK_INTERVAL_S)
         del self.check_tasks[names]
 
@@ -178,11 +180,11 @@ class ReplicasInSync:
         `was_promoted` means that it has replied that it is a master now.
         """
         now = self._loop.time()
-        self._last_progress_s = now
-        self._recent_offset_s = -math.inf
+        self._last_progress_s = now  # otherwise `add_after_silence` would add it again for the pause that it has caused
+        self._recent_offset_s = -math.inf  # to join again, it must reach an offset from after now (`add_caught_up`)
         address = self.members.pop(names)
         self._former.setdefault(names, FormerMember(address, left_s=now))
-        if was_promoted:
+        if was_promoted:  # `add_after_silence` leaves these out
             self._promoted.add(names)
         self._missing.remove(names)
 

@@ -122,7 +122,7 @@ class RedisStorage:
             if problem and isinstance(problem, bytes):
                 library = build_library((LUA, *extensions.list_lua_folders()))
                 self.service = Service(problem.decode(), library)
-                self.mixes_slots = False
+                self.mixes_slots = False  # it may have several shards, so each script gets keys of only one slot
                 self._router.switch_to_service(self.service)
                 return
 
@@ -266,7 +266,9 @@ class RedisStorage:
         """Run a script on the master of `keys[0]`.
 
         After a lost connection it is sent again, or fails if `once` is set. With `fail_fast` and several masters, the
-        call fails as soon as its master hangs. With `on_done`, it is a `PromptCommand`, which does not fail fast.
+        call fails as soon as its master hangs. `on_done` is called with the finished call, and makes it a
+        `PromptCommand`: that is written at once if its connection is free, and does not fail fast. With `is_followed`
+        it is not written at once, because the caller submits another command and calls `flush`.
         """
         loop = self._loop
         if on_done is None:
@@ -276,9 +278,10 @@ class RedisStorage:
             command.on_done = on_done
             command.is_followed = is_followed
             command.add_done_callback(on_done)
-        if self.service:
+        if self.service:  # a managed service needs Redis functions in place of some scripts
             script, args = self.service.translate(command, script, keys, args)
         key_tuple = keys if keys.__class__ is tuple else tuple(keys)
+        # The prefix is the encoded command from EVALSHA to the last key.
         prefix = self._scripts.prefixes.get((script.sha, key_tuple, len(args)))
         if prefix is None:
             prefix = self._create_prefix(script, key_tuple, len(args))
@@ -318,9 +321,10 @@ class RedisStorage:
         it waits for all in-sync copies.
         """
         command = AckedCommand(loop=self._loop)
-        if self.service:
+        if self.service:  # a managed service needs Redis functions in place of some scripts
             script, args = self.service.translate(command, script, keys, args)
         key_tuple = tuple(keys)
+        # The prefix is the encoded command from EVALSHA to the last key.
         prefix = self._scripts.prefixes.get((script.sha, key_tuple, len(args)))
         if prefix is None:
             prefix = self._create_prefix(script, key_tuple, len(args))
@@ -330,7 +334,7 @@ class RedisStorage:
         command.payload = encode(args, prefix.evalsha)
         command.created_s = self._loop.time()
         command.replicas = replicas
-        command.waits = replicas > 0 or self.keeps_in_sync
+        command.waits = replicas > 0 or self.keeps_in_sync  # that is true with voters
         command.deadline_s = command.created_s + timeout_ms / 1000
         table = self._routes
         routes = table.acked if command.waits else table.direct

@@ -63,7 +63,7 @@ class MessageConnection(Connection):
             while (reply := self._reader.gets()) is not False:
                 if self.pending:
                     self.pending.popleft().receive(reply)
-                elif self._has_written:
+                elif self._has_written:  # the subscriber has sent something, so replies and messages are expected
                     owner.handle_reply(reply)
                 else:
                     self._abort_after_unrequested(reply)
@@ -135,14 +135,14 @@ class Subscriber(Owner):
 
     def handle_reply(self, reply: Any) -> None:
         """Handle a message, the reply to a subscription request, or the end of a subscription whose slot has moved."""
-        self._reply_deadline_s = None
+        self._reply_deadline_s = None  # any reply shows that the node is alive, not only that to PING
         if isinstance(reply, hiredis.ReplyError):
             if self._unconfirmed:  # replies arrive in order, so the error belongs to the oldest request
                 command, channel = self._unconfirmed.popleft()
                 if command == b"ssubscribe":
                     self._drop(channel, str(reply))
             return
-        if not isinstance(reply, list):
+        if not isinstance(reply, list):  # PONG, while there is no subscription
             return
         reply_type = reply[0]
         if reply_type in (b"smessage", b"message"):

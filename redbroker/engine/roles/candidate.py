@@ -42,13 +42,19 @@ class Candidate:
         await self.election.resign()
 
     async def _follow_election(self) -> None:
+        """Take one step in the election, and start or stop the maintenance tasks if the duty has changed.
+
+        A worker always maintains. Any other process does so only while it is elected. `trimmed_s`, the time of the last
+        round of retention, passes through the election from one elected process to the next, so that short-lived ones
+        do not put retention off forever.
+        """
         engine = self._engine
         election = self.election
         if self._duties:
             election.trimmed_s = engine.janitor.trimmed_s
         is_worker = engine.workers.node_id >= 0
         if not is_worker:
-            await election.step(reads=engine.reads)
+            await election.step(reads=engine.reads)  # a process that reads is preferred to one that only sends
         duties = engine.maintaining.list_tasks() if is_worker or election.is_elected else []
         if duties == self._duties:
             return
@@ -56,15 +62,17 @@ class Candidate:
         self._duties = duties
         if duties:
             engine.janitor.trimmed_s = election.trimmed_s
+            # After an error that other processes may not have, such as a missing permission, this one makes way.
             engine.janitor.on_error = election.note_error
             engine.expiry.on_error = election.note_error
         for duty in duties:
             self._tasks.start(duty())
 
     async def move_events(self, *, is_alone: bool) -> None:
-        """Append delayed events, from the time when a topic has any. Never returns.
+        """Append delayed events to their partitions when they are due. Never returns.
 
-        With `is_alone`, as in memory, this process moves all of them without an election.
+        The code for that is loaded only when the first topic has any. With `is_alone`, as in memory, this process moves
+        all of them without an election.
         """
         engine = self._engine
         changed = asyncio.Event()
@@ -93,6 +101,10 @@ class Candidate:
         await self._intervals.wait(self._intervals.get_compaction_ms, since_s=asyncio.get_running_loop().time())
 
     async def _compact_own_topics_once(self) -> None:
+        """Compact the topics that this process has written to, and whose lease it gets among their senders.
+
+        It does nothing unless the election has found only senders: otherwise a worker or a reader compacts all topics.
+        """
         engine = self._engine
         if not self.election.has_only_senders:
             return

@@ -67,7 +67,8 @@ class Maintaining:
         pressure = self._engine.pressure
         if pressure.is_memory_short:
             return SHORT_MEMORY_CHECK_S
-        return LIMITED_MEMORY_CHECK_S if pressure.shares else UNLIMITED_MEMORY_CHECK_S
+        has_maxmemory = bool(pressure.shares)
+        return LIMITED_MEMORY_CHECK_S if has_maxmemory else UNLIMITED_MEMORY_CHECK_S
 
     async def _watch_groups(self) -> None:
         """Remove the dead members of all groups. Members watch each other, but the last one leaves no watcher."""
@@ -81,6 +82,11 @@ class Maintaining:
             await engine.reading.group_maintenance.check_unwatched(self.janitor.on_error)
 
     async def _open_unread_counter(self) -> UnreadCounter | None:
+        """Return a counter of the unread records that retention deletes, or None if there can be none.
+
+        That is so without groups and dead-letter topics. A process that only sends then need not build the parts for
+        groups.
+        """
         with contextlib.suppress(KafkaError):  # the counter tries again, and logs its error
             # Dead letters can outlast the last group.
             if not await self._has_groups() and not any(map(USUAL_DEAD_LETTER_TOPIC.search, self._engine.topics.all())):

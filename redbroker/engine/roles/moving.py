@@ -19,7 +19,12 @@ CHOICE_S = 1.0
 
 
 async def move_events(engine: Engine, is_elected: Callable[[], bool]) -> None:
-    """Keep a mover running for each partition of this process, until cancelled."""
+    """Keep a mover running for each partition of this process, until cancelled.
+
+    A mover appends the delayed events of one partition when they are due. The partitions of this process are those that
+    it reads, those that it leads as a worker, or all if it is the elected process. They are chosen again regularly, and
+    when the topics or its readers change.
+    """
 
     async def assign() -> None:
         partitions = await _list_maintained(engine, is_elected=is_elected())
@@ -35,7 +40,10 @@ async def move_events(engine: Engine, is_elected: Callable[[], bool]) -> None:
 
 
 async def _list_maintained(engine: Engine, *, is_elected: bool) -> list[tuple[Topic, int]]:
-    """Return the partitions whose events this process moves although it may not read them."""
+    """Return the partitions whose delayed events this process appends although it may not read them.
+
+    A worker, which has a node id, takes those that it leads. The process that is elected in place of workers takes all.
+    """
     workers = engine.workers
     topics = engine.topics.list_with_delayed_events()
     if workers.node_id >= 0:

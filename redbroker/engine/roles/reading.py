@@ -83,6 +83,7 @@ class Reading:
         return self._engine.extensions.create_cancellations(self._engine)
 
     def _build_groups(self, engine: Engine) -> None:
+        """Build the parts for groups: their members, offsets, positions and lags. This only connects them."""
         self.deleted_unread = DeletedUnread(engine.storage, engine.activity, engine.topics, engine.settings.key_prefix)
         self.groups = Groups(
             storage=engine.storage,
@@ -120,6 +121,7 @@ class Reading:
             await delete_positions(self._engine.activity, group, partitions)
 
     def _build_transactions(self, engine: Engine) -> None:
+        """Build the parts that run transactions, and those that end the ones which have timed out or were abandoned."""
         pending_offsets = PendingOffsets(self.groups, self.offsets, engine.settings)
         markers = Markers(engine.storage, engine.log, pending_offsets, engine.topics, engine.settings)
         self.transactions = Transactions(
@@ -163,7 +165,11 @@ class Reading:
             self.presence_link = link
 
     def _show_commits_to_loss_watch(self, commits: Mapping[TopicPartition, Committed]) -> None:
-        """Pass on the commits that have a leader epoch. They show how far a log has reached in it."""
+        """Pass commits that have a leader epoch to the part that detects records which Redis has lost.
+
+        A commit shows that the log has reached its offset in that epoch. If the epoch ends earlier now, records are
+        lost.
+        """
         log = self._engine.log
         for name, commit in commits.items():
             topic = self._engine.topics.get(name.topic)

@@ -56,7 +56,11 @@ class MoveCommands:
         return description
 
     def move(self, slots: Sequence[int], source: Node, target: Node) -> list[str]:
-        """Return the commands that move slots by the best method of the cluster."""
+        """Return the commands that move slots by the best method of the cluster.
+
+        That is the atomic move of Valkey or of Redis, with a loop that waits for its end, or else MIGRATE for each key.
+        A last command checks that the target owns the slots. Without voters, its failovers are paused meanwhile.
+        """
         ranges = " ".join(f"{slot} {slot}" for slot in sorted(slots))
         if self._method == "valkey":
             commands = [self._format(source, f"CLUSTER MIGRATESLOTS SLOTSRANGE {ranges} NODE {target.id}")]

@@ -98,6 +98,7 @@ async def load_cluster_view(opened: Storage) -> ClusterView | None:
     for node, peers in await asyncio.gather(*(_ask_node(node, access) for node in known_nodes)):
         nodes[node.id or str(node.address)] = node  # voters know no ids
         listed_nodes |= {peer.id: peer for peer in peers}
+    # The topology lacks some servers, such as masters without slots. The others have listed them.
     other_nodes = [node for node in listed_nodes.values() if node.id not in nodes]
     for node, _ in await asyncio.gather(*(_ask_node(node, access) for node in other_nodes)):
         nodes[node.id] = node

@@ -25,7 +25,11 @@ class StoppedMove(NamedTuple):
 
 
 async def find_stopped_moves(storage: Storage, earlier: ClusterView) -> list[StoppedMove]:
-    """Return the moves that have stopped. If a slot is open in `earlier`, this takes `WATCH_S`."""
+    """Return the moves that have stopped. If a slot is open in `earlier`, this takes `WATCH_S`.
+
+    A slot is open while it is marked as migrating or importing. Its move has stopped if it is still open after that
+    time, and no MIGRATE has succeeded on its source meanwhile.
+    """
     earlier_moves = _list_open_moves(earlier)
     if not earlier_moves:
         return []
@@ -50,6 +54,7 @@ def _list_open_moves(view: ClusterView) -> set[tuple[int, str, str]]:
             continue
         for slot, target_id in source.migrating.items():
             if target := view.nodes.get(target_id):
+                # After a failover, the former target is a replica, and its master is the target.
                 moves.add((slot, source.id, target.master_id or target.id))
         for target in view.masters:
             moves.update((slot, source.id, target.id) for slot in target.importing if source.owns(slot))
@@ -58,7 +63,8 @@ def _list_open_moves(view: ClusterView) -> set[tuple[int, str, str]]:
 
 async def _lacks_keys(view: ClusterView, node: Node, slot: int) -> bool:
     """Return whether a server has no key in a slot; False if it does not reply, or forbids the command."""
-    if node.move_method == "redis" and slot not in node.importing:  # it would hide them
+    # Redis 8.4 and later do not count the keys in a slot that they neither own nor import.
+    if node.move_method == "redis" and slot not in node.importing:
         return False
     try:
         (key_count,) = await ask(node.address, view.access, ("CLUSTER", "COUNTKEYSINSLOT", slot))

@@ -31,7 +31,11 @@ class MasterRun(NamedTuple):
 
 
 def may_have_failed(earlier: set[MasterRun], present: set[MasterRun]) -> bool:
-    """Return whether a restart or a failover can explain the present masters. An empty set means unknown."""
+    """Return whether a restart or a failover can explain the present masters. An empty set means unknown.
+
+    That is so if one master has gone and another has appeared, or if a new one was a replica before. Otherwise the
+    cluster has at most grown or shrunk.
+    """
     if not earlier or not present:
         return True
     added = present - earlier
@@ -74,7 +78,11 @@ class MasterFailures:
             self._tasks.start(self.find_last_s())
 
     async def _read_masters(self) -> set[MasterRun]:
-        """Return the masters of a Redis Cluster, or none if one of them is unknown."""
+        """Return what identifies each master of a Redis Cluster.
+
+        The set is empty, which means unknown, if one of them does not reply with its ids, without a Redis Cluster, and
+        on a managed service.
+        """
         if not self._masters.topology.is_redis_cluster or self._storage.service:
             return set()
         calls = self._storage.each_master("INFO", "server", "replication", fail_fast=True)

@@ -130,7 +130,10 @@ class Masters:
         self.refresh_task = None
 
     async def refresh(self) -> None:
-        """Read the topology over new connections and apply it, unless a later read was faster. Log a failure."""
+        """Read the topology over new connections and apply it, unless a later read was faster. Log a failure.
+
+        A master that seems to have lost a replica is asked itself, because only it is believed in this.
+        """
         self._begun_count += 1
         number = self._begun_count
         try:
@@ -221,12 +224,13 @@ class Masters:
         if topology.cluster:
             routes.separate_slots()
         else:
-            routes.set_owner(0, routes.slot_mask, first_node)
+            routes.set_owner(0, routes.slot_mask, first_node)  # all slots
         for master in topology.masters:
             node = self.ensure_node(master.address)
-            if node.acked.has_copy_list:
+            if node.acked.has_copy_list:  # with voters, a hash on the master names the replicas to wait for
                 node.acked.use_copy_list(topology.copies_key(master.address))
-            elif not self.unnamed_reason:
+            elif not self.unnamed_reason:  # replicas can be recognized; otherwise every replication client counts
+                # Whether the list is complete, so that a replica that is not in it was removed, and is not just down.
                 are_all = topology.lists_all_nodes and self.shard_members.are_all_listed(master)
                 node.set_replicas(master.named_replicas, are_all=are_all)
             for first_slot, last_slot in master.ranges:

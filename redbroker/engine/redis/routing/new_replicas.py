@@ -45,7 +45,10 @@ async def mark_loading_replicas(topology: Topology, known: Topology, access: Acc
 
 
 async def _ask_master(master: Master, new_ids: set[str], access: Access) -> Master:
-    """Return a master with its loading replicas marked. In doubt a replica counts, which costs time and no records."""
+    """Ask a master which of its new replicas have acknowledged nothing yet, and return it with these as loading.
+
+    acks=all does not wait for a loading replica. In doubt none is marked: waiting costs time, but no records.
+    """
     if new_ids.isdisjoint(master.node_ids):
         return master
     try:
@@ -57,7 +60,8 @@ async def _ask_master(master: Master, new_ids: set[str], access: Access) -> Mast
     for node_id, replica in master.replicas_by_id.items():
         if node_id in new_ids and synced_names.isdisjoint(replica.names):
             loading_ids.add(node_id)
-    if len(synced_names) > master.replicas - len(loading_ids):  # behind NAT, one of them has another name
+    # If more clients are synced than that leaves, a replica that seems to load may only have another name (NAT).
+    if len(synced_names) > master.replicas - len(loading_ids):
         return master
     replicas = tuple(
         replica._replace(loading=True) if node_id in loading_ids else replica

@@ -19,17 +19,17 @@ class Node:
     acked: AckedPipeline
 
     def set_replicas(self, replicas: Sequence[Replica], *, are_all: bool) -> None:
-        """Set the replicas whose acknowledgements acks=all counts. `are_all`: any other one was removed.
+        """Set the replicas whose acknowledgements acks=all counts. `are_all`: none was omitted for being down.
 
         A new replica is left out while it loads its first copy of the data, because it cannot acknowledge writes yet. A
         loading replica does count if it has counted before, or if no replica was known before.
         """
-        old_names = self.acked.names
+        old_names = self.acked.replica_names
         new_names = tuple(
             replica.names for replica in replicas if not replica.loading or not old_names or replica.names in old_names
         )
         if new_names != old_names:  # otherwise the old tuple stays, because the pipeline compares by identity
-            self.acked.names = new_names
+            self.acked.replica_names = new_names
         self.acked.in_sync.use_listed(replicas, are_all=are_all)
 
     def retire(self) -> None:

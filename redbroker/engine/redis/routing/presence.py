@@ -133,7 +133,11 @@ class RedisPresenceLink:
         masters.on_refresh(self._leave_replaced_servers)
 
     async def hold(self, group: str, member_id: str, on_change: Callable[[bool], None]) -> None:
-        """Keep a member subscribed until cancelled, and then delete its entry."""
+        """Keep a member subscribed until cancelled, and then delete its entry.
+
+        The subscription shows other members of its group that its process is alive. `on_change` gets True when it
+        begins, and False when it is lost. The entry is what the member's checks have stored in Redis.
+        """
         channel = self._presence.get_channel(group, member_id)
         self._member_counts[group] += 1
 
@@ -144,7 +148,7 @@ class RedisPresenceLink:
             await subscription.holder.ended.wait()
             del self._subscriptions[channel]
             on_change(False)
-            if not subscription.was_seen:
+            if not subscription.was_seen:  # it has ended before any check has found it
                 await self._subscribe_backoff.sleep()  # the server may close each connection at once
 
         try:
@@ -156,15 +160,19 @@ class RedisPresenceLink:
                 self._tasks.start(last_subscription.connection.unsubscribe(channel))
 
     async def check(self, group: str, member_id: str, suspect_ids: Sequence[str]) -> Sighting:
-        """Check with the member's subscription. If the master has lost that without a word, subscribe again.
+        """Store in Redis that a member is alive, and return which other members of its group are absent.
 
-        If a probe finds nothing new, return the last sighting, whose `has_peers` and `group_epoch` can be outdated.
+        A member shows that it is alive by its subscription. If the master has lost that without a notice, it is ended
+        here, so that `hold` subscribes again. `suspect_ids` are members that the check must look at.
         """
         channel = self._presence.get_channel(group, member_id)
         subscription = self._subscriptions.get(channel)
         if subscription is None:
             return await self._presence.check(group, member_id, NO_HOLDER, suspect_ids)
         holder = subscription.holder
+        # After a recent check without absent members, a cheaper probe, which only reads, comes first. The era changes
+        # when a living member has lost its connection. With the same era and no suspects, the last result still holds,
+        # although its `has_peers` and `group_epoch` can be outdated.
         if subscription.is_probe_enough:
             probe = await self._share_probe(group, member_id, holder)
             if probe.era == subscription.last_sighting.era and not probe.suspect_ids:
@@ -176,7 +184,7 @@ class RedisPresenceLink:
         if sighting.is_present:
             subscription.was_seen = True
         elif subscription.was_seen and self._master_of(channel) != subscription.address:
-            holder.ended.set()  # the check was redirected
+            holder.ended.set()  # its slot has another master now
         elif subscription.was_seen and not holder.ended.is_set():
             subscription.connection.abort(ConnectionError("the master has no such subscription"))
         return sighting
@@ -184,7 +192,9 @@ class RedisPresenceLink:
     async def _share_probe(self, group: str, member_id: str, holder: Holder) -> Probe:
         """Return the result of the probe that is running for this group and connection, or of a new one.
 
-        Only the member that starts a probe gets its suspects: otherwise each would remove them all. Raises KafkaError.
+        A probe is a read-only look for members that may be absent: its suspects. Only the member that starts it gets
+        them: otherwise each would remove them all. The others get only the group's era, which changes when a living
+        member has lost its connection. Raises KafkaError.
         """
         is_first = holder not in self._running_probes
         if is_first:
@@ -195,7 +205,11 @@ class RedisPresenceLink:
         return probe if is_first else Probe(probe.era)
 
     async def _run_probe(self, group: str, member_id: str, holder: Holder) -> Probe | KafkaError:
-        """Probe a group. An error is returned and not raised, because no member may be left to receive it."""
+        """Look for members of a group that may be absent, on behalf of all its members on one connection (`holder`).
+
+        Each probe tests the members that the previous one has returned as `next_ids`. An error is returned and not
+        raised, because no member may be left to receive it.
+        """
         try:
             probe = await self._presence.probe(
                 group, member_id, holder.name, self._member_counts[group], holder.next_ids
@@ -221,7 +235,7 @@ class RedisPresenceLink:
                 reply = await _request_subscription(connection, channel)
                 if not isinstance(reply, Exception) and not connection.closed.is_set():
                     return Subscription(address, connection, connection.add_channel(group, channel))
-                if is_refusal(reply):
+                if is_refusal(reply):  # SSUBSCRIBE is forbidden or unknown, which will hardly change soon
                     delay_s = REFUSED_RETRY_S
             self._masters.refresh_soon()
             await asyncio.sleep(delay_s)
@@ -264,7 +278,7 @@ class RedisPresenceLink:
         """Let the channels with another master be subscribed there, and close the connections to former masters."""
         for channel, subscription in self._subscriptions.items():
             if self._master_of(channel) != subscription.address:
-                subscription.holder.ended.set()
+                subscription.holder.ended.set()  # `hold` then subscribes again
         for address in self._connections:
             connection = self._get_connection(address)
             if connection is not None and address not in self._masters.nodes:

@@ -96,7 +96,8 @@ class RetryQueue:
     def _count_down(self, _: object = None) -> None:
         """Note that one awaited PING or delay has ended.
 
-        After the last one, restore the route and send all commands.
+        After the last one, restore the route and send all commands, the rejected ones first. A script fails instead if
+        an earlier one with the same first key (`ordered_by`) has failed for good.
         """
         self._awaited_count -= 1
         if self._awaited_count == 0:

@@ -55,7 +55,11 @@ class RouteTable:
         self._slot_by_master: dict[str, int] = {}  # computed from `owners`; empty after they have changed
 
     def separate_slots(self) -> None:
-        """Give each slot its own item in the lists, unless it has one. All keep the master and routes they shared."""
+        """Give each slot its own item in the lists, unless it has one. All keep the master and routes they shared.
+
+        With a single server, each list has one item, and `slot_mask` is 0. Call this for a cluster. A `RetryQueue` then
+        stands in for all slots, and must restore each of them when it ends.
+        """
         if self.slot_mask:
             return
         for route in (*self.direct, *self.acked):
@@ -119,7 +123,7 @@ class RouteTable:
         """
         failure = failure or self._no_master
         may_retry = self.admit_retry(command, failure)
-        if not may_retry and command.ordered_by is None:
+        if not may_retry and command.ordered_by is None:  # it has failed, and no later command depends on it
             return
         queue = self.get_route(command)
         if not isinstance(queue, RetryQueue):

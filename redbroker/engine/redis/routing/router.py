@@ -128,17 +128,18 @@ class CommandRouter:
             command.payload = command.prefix.with_source(command.payload)
             self.routes.retry(pipeline, command)
         elif service and error_message.startswith("ERR Function not found") and command.prefix is not None:
-            service.load_library(pipeline)
+            service.load_library(pipeline)  # on a managed service, Redis functions replace some scripts
             self.routes.retry(pipeline, command, RETRY_DELAY_S)
-        elif code == UNSETTLED:
+        elif code == UNSETTLED:  # a script refuses to run until replicas have its partition's new leader epoch
             self.epochs.confirm_soon(error_message)
             self.routes.retry(pipeline, command, RETRY_DELAY_S)
-        elif code == "TRYAGAIN" and self.masters.topology.is_redis_cluster:
+        elif code == "TRYAGAIN" and self.masters.topology.is_redis_cluster:  # its slot is being moved
             self._retry_in_open_slot(pipeline, command)
-        elif code in TRANSIENT:
+        elif code in TRANSIENT:  # such as LOADING, READONLY or CLUSTERDOWN
             self.masters.refresh_soon()
             self._retry_with_backoff(pipeline, command)
         elif is_unknown(error_message) and not command.may_be_forbidden:
+            # Probably a proxy's own error. For a command that proxies often forbid, it counts as final.
             self._handle_unknown_error(pipeline, command, error_message)
         else:
             self._fail(pipeline, command, code, error_message)
@@ -178,7 +179,7 @@ class CommandRouter:
         """End a command with an error that no retry can fix, and note what the error shows about the server."""
         kafka_code, message = translate(error_message)
         if code == "CROSSSLOT":  # the address is a proxy for several servers
-            self._storage.mixes_slots = False
+            self._storage.mixes_slots = False  # from now on, each script gets keys of only one slot
         if code in REJECTED_WRITES:
             address = pipeline.address
             self._rejections_log.add((address, code), logging.WARNING, "%s rejects writes. %s", address, message)
@@ -194,10 +195,10 @@ class CommandRouter:
         slot, address = read_redirect(error_message, pipeline.address)
         # With voters, a replica that is being promoted still redirects to its former master. That is not followed.
         is_former_master = self._storage.keeps_in_sync and address not in self.masters.nodes
-        if not self.masters.topology.is_redis_cluster:
+        if not self.masters.topology.is_redis_cluster:  # the server has become a cluster since the last refresh
             self.masters.refresh_soon()  # it finds the cluster, unless Sentinel or voters name the master
             self.routes.retry(pipeline, command, RETRY_DELAY_S, failure=self._describe_new_cluster(pipeline.address))
-        elif address is None or is_former_master:
+        elif address is None or is_former_master:  # None: Redis does not know the host yet
             self.masters.refresh_soon()
             self.routes.retry(pipeline, command, RETRY_DELAY_S)
         elif error_message.startswith("MOVED"):

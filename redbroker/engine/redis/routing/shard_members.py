@@ -52,7 +52,11 @@ class ShardMembers:
         return [master for master in topology.masters if self._find_departed(master, topology)]
 
     def remove_departed(self, own_topologies: Mapping[str, Topology]) -> None:
-        """Remove the members that have left, by what each master reports itself. The keys are node ids."""
+        """Remove the members that have left, by what each master reports itself. The keys are node ids.
+
+        Also forget the masters that were dead when this process started, and that none of these topologies lists any
+        more.
+        """
         for master_id, topology in own_topologies.items():
             for master in topology.masters:
                 if master.node_ids[0] == master_id and (departed := self._find_departed(master, topology)):
@@ -67,7 +71,12 @@ class ShardMembers:
         return self._shard_by_node[master.node_ids[0]].members.issubset(master.node_ids)
 
     def count_replicas(self, topology: Topology) -> dict[Master, int]:
-        """Return the number of replicas of each master in the topology of the last `add_listed`."""
+        """Return the number of replicas of each master in the topology of the last `add_listed`.
+
+        Unreachable replicas count, too. Masters that were dead already when this process started (`_dead_at_start`)
+        belong to unknown shards. They are spread over the smallest shards, and each master counts at least as many
+        replicas as the smallest shard would have then.
+        """
         counts = {master: len(self._shard_by_node[master.node_ids[0]].members) - 1 for master in topology.masters}
         # A dead master may return as a replica of any other. So each is added where there are the fewest.
         counts_after_return = sorted(counts.values())
@@ -77,6 +86,12 @@ class ShardMembers:
         return {master: max(count, counts_after_return[0]) for master, count in counts.items()}
 
     def _extend_shard(self, master: Master) -> Shard:
+        """Return the known members of a master's shard, plus those that a new topology lists for it.
+
+        A new replica joins only when it has loaded its first copy, because acks=all would fail until then. It joins at
+        once if the shard is seen for the first time, or if it is a former master that was dead when this process
+        started.
+        """
         master_id = master.node_ids[0]
         listed = frozenset(master.node_ids)
         before = self._shard_by_node.get(master_id)
@@ -86,7 +101,11 @@ class ShardMembers:
         return Shard(members=before.members | (listed - without_first_copy), masters=before.masters | {master_id})
 
     def _find_departed(self, master: Master, topology: Topology) -> frozenset[str]:
-        """Return the members of a master's shard that a topology has with another master, or not at all."""
+        """Return the members of a master's shard that a topology has with another master, or not at all.
+
+        A failover can leave a member outside of its shard, as a dead or empty master or as the replica of one. Such a
+        member can return, so it has not departed. Nothing is returned if the topology may be incomplete.
+        """
         shard = self._shard_by_node.get(master.node_ids[0])
         if shard is None or not topology.lists_all_nodes:
             return frozenset()

@@ -45,7 +45,12 @@ class TopologyCheck:
         self._replication_ids: dict[Address, str] = {}  # at the last check
 
     async def poll(self) -> bool:
-        """Bring the topology up to date, and return whether that took a full discovery. Call it regularly."""
+        """Bring the topology up to date, and return whether that took a full discovery. Call it regularly.
+
+        A full discovery asks several servers over new connections. An idle process only checks its masters over the
+        open ones, rarely, and starts a discovery in the background if they have changed. With a single address or
+        voters, any other process always needs a discovery: its open connections may still lead to a replaced master.
+        """
         topology = self._masters.topology
         if self._idleness.is_idle:
             is_due = self._loop.time() - self._checked_s >= IDLE_POLL_SHARE * self._masters.silence_max_s
@@ -61,13 +66,17 @@ class TopologyCheck:
         return False
 
     async def check(self) -> bool:
-        """Bring the topology up to date now, and return whether that took a full discovery."""
+        """Bring the topology up to date now, and return whether that took a full discovery.
+
+        If the masters and their replicas are unchanged, the slots that one master reports are used. Anything else needs
+        a full discovery, which asks several servers over new connections.
+        """
         known = self._masters.topology
         is_unchanged, reported = await asyncio.gather(
             self._are_masters_unchanged(known, reconnect=known.follows_address), self._read_slots(known)
         )
         if not is_unchanged or reported is None or self._needs_discovery(reported, known):
-            self._idleness.wake_soon()
+            self._idleness.wake_soon()  # after a sign of trouble, an idle process works at its normal pace again
             await self._masters.refresh()
             return True
         if reported != known and self._masters.topology is known:  # otherwise a discovery has been faster
@@ -81,7 +90,12 @@ class TopologyCheck:
         return bool(self._masters.shard_members.find_masters_to_ask(reported))
 
     async def _are_masters_unchanged(self, topology: Topology, *, reconnect: bool) -> bool:
-        """Ask all masters, and return whether each reply fits the topology and the reply before it."""
+        """Ask all masters, and return whether each reply fits the topology and the reply before it.
+
+        Each must still be a master, with the same replication id and exactly its known replicas. Then there was no
+        failover. With `reconnect`, the only master is asked over a new connection, because its address may lead to
+        another server now.
+        """
         self._checked_s = self._loop.time()
         replies = await self._read_replication(topology, reconnect=reconnect)
         earlier_ids = self._replication_ids
@@ -117,7 +131,7 @@ class TopologyCheck:
         clients = parse_following_clients(reply)
         if len(clients) != master.replicas:
             return False
-        if self._masters.unnamed_reason:
+        if self._masters.unnamed_reason:  # replicas cannot be recognized by name, so their number must be enough
             return True
         return all(not clients.isdisjoint(replica.names) for replica in master.named_replicas)
 
