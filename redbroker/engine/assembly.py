@@ -103,7 +103,8 @@ async def open_engine(settings: Settings, extensions: Extensions, storage: Redis
         lifetime.run(replica_counts.run())
         if storage.target.sentinel:
             lifetime.run(replica_counts.watch())
-    if not storage.service:  # such a service hides its failovers, so only polls notice them
+    # A sender may pause its polls while it is idle. Not on a managed service: only polls notice its hidden failovers.
+    if not storage.service:
         storage.idleness.catch_up = partial(_catch_up, engine, storage, replica_counts)
         lifetime.at_end(storage.idleness.close)
     topic_findings = check_topics(engine.topics.all().values(), durability, engine.topics.configs.broker)
@@ -112,7 +113,10 @@ async def open_engine(settings: Settings, extensions: Extensions, storage: Redis
 
 
 async def _catch_up(engine: Engine, storage: RedisStorage, replica_counts: ReplicaCounts | None) -> None:
-    """Read what an idle process has missed, and its next write needs. If nothing has changed, in one round trip."""
+    """Read what an idle process has missed, and its next write needs: the masters, their memory and their replicas.
+
+    If the masters are the same and no read fails, this takes one round trip. Otherwise the reads are repeated.
+    """
     if is_embedded(engine.settings.storage_url):  # it has no replicas, and no failover
         await engine.pressure.check()
         return
@@ -191,6 +195,9 @@ async def assemble(
 
     The metadata is read in two steps. `first_checks` run concurrently with the first step, and `second_checks` with the
     second. If both a check and its step fail, the error of the check is raised.
+
+    `may_maintain` lets this process take part in the election of who runs retention and compaction. `storage_user`
+    names its Redis user for that election.
     """
     keys = MetaKeys(settings.key_prefix)
     engine = writing.build_engine(settings, extensions, storage, notifications, durability, lifetime, tier_problem)
@@ -227,7 +234,8 @@ async def assemble(
         _load_or_create_cluster_id(storage, keys, settings),
     )
     if any(topic.tiered for topic in engine.topics.all().values()):
-        engine.part(LateRelay).ensure_relay()  # it imports modules: now, because a timeout runs during a read
+        # Import the reader of the bucket now, because the first read would do so while its timeout runs.
+        engine.part(LateRelay).ensure_relay()
     for task in writing.list_tasks(engine):
         lifetime.run(task())
     lifetime.run(candidate.move_events(is_alone=not may_maintain))

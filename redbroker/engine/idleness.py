@@ -48,8 +48,11 @@ class Idleness:
             self._awake_until_s = self._now_s() + FIRST_AWAKE_S
 
     def wake_soon(self) -> asyncio.Task[None] | None:
-        """Keep the process awake for `AWAKE_S`. While it catches up, return the task for which a write must wait."""
-        if self._now_s is None or self._hold_count:
+        """Keep the process awake for `AWAKE_S`. While it catches up, return the task for which a write must wait.
+
+        A process that was idle has paused its polls of Redis. To catch up, it starts a task that makes up for them.
+        """
+        if self._now_s is None or self._hold_count:  # it may not become idle, or `stay_awake` keeps it awake
             return self._catching_up
         if self.is_idle:
             self._catching_up = asyncio.create_task(self._run_catch_up())

@@ -83,7 +83,12 @@ class JoinedCalls:
         timeout_ms: int,
         data_bytes: int = 0,
     ) -> asyncio.Future[Any]:
-        """Run the script `name`, and wait for replicas. The result is the reply, and how many have acknowledged."""
+        """Run the script `name`, and wait for replicas. The result is the reply, and how many have acknowledged.
+
+        The call waits until the next iteration of the event loop, to be sent in one command with others of its kind. It
+        is sent alone and at once if it stores much data, or if it could only be joined with calls of its own hash slot
+        and those are rare (`share_slots=False`).
+        """
         mixes_slots = self.mixes_slots
         slot = ANY_SLOT if mixes_slots or not self._share_slots else key_slot(keys[0])
         kind = name, len(keys), len(args), slot, replicas, timeout_ms  # a `CallKind` for each call would be slower
@@ -98,7 +103,7 @@ class JoinedCalls:
             self._waiting[kind] = calls
         future = loop.create_future()
         calls.append((keys, args, future))
-        if len(calls) == EARLY_CALLS and not self._unanswered_count:
+        if len(calls) == EARLY_CALLS and not self._unanswered_count:  # let Redis work while more calls are made
             self._send_waiting()
         return future
 
@@ -110,13 +115,14 @@ class JoinedCalls:
         for fields, all_calls in waiting.items():
             kind = CallKind(*fields)
             slots.add(kind.slot)
-            calls = [call for call in all_calls if not call[2].done()]
+            calls = [call for call in all_calls if not call[2].done()]  # `call[2]` is its future
             for start in range(0, len(calls), CALLS_MAX):
                 self._send_joined(kind, calls[start : start + CALLS_MAX])
         for slot in slots:
             self._storage.flush(slot)
 
     def _send_joined(self, kind: CallKind, calls: list[Call]) -> None:
+        """Send several calls as one script, which runs them one after another. `_receive_joined` splits its reply."""
         if len(calls) == 1:
             self._send_alone(kind, calls)
             return
@@ -150,7 +156,10 @@ class JoinedCalls:
         self._send_alone(kind, [calls[index] for index in failed_indexes])
 
     def _handle_failure(self, kind: CallKind, calls: list[Call], reply: asyncio.Future[Any]) -> None:
-        """Fail all calls if Redis is unavailable. If it has rejected the joined call as such, send each alone."""
+        """Fail all calls if Redis is unavailable. If it has rejected the joined call as such, send each alone.
+
+        After a rejection, `_was_rejected` keeps later calls of different hash slots from being joined.
+        """
         error = None if reply.cancelled() else reply.exception()
         if isinstance(error, KafkaError) and not error.retriable:
             self._was_rejected = True  # a proxy rejects keys of several slots, perhaps in its own words
@@ -160,6 +169,7 @@ class JoinedCalls:
             copy_outcome(future, reply)
 
     def _send_alone(self, kind: CallKind, calls: list[Call]) -> None:
+        """Send each call that is not cancelled as a command of its own, and pass its outcome to its future."""
         for keys, args, future in calls:
             if future.done():
                 continue

@@ -183,14 +183,14 @@ Cluster: rb:{meta}:…
     demands        hash     node id -> "<time, ms> <JSON: what the worker needs of each quota>", while quotas are in use
     demand_totals  hash     quota -> the totals of `demands`, if many workers have some; see exchange_demands.lua
     activity_<PART>, activity_<PART>_times
-                            as in a group: the reports of processes, see groups/service_reports.py; they expire
+                            as in a group: the reports of processes, see reports/service_reports.py; they expire
                             `declarations`, `shapes` and `senders` have the types of apps, see reports/declarations.py
                             The part `unread` counts records that were deleted unread, see lua/add_unread.lua
     outbox_marks   hash     which rows of an outbox are meant for this storage, see features/outbox/embedded_origins.py
     own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see metadata/own_rules.py
     maintainer     hash     the lease to maintain without workers, see lua/elect.lua; it expires. `:<checksum>` follows
                             for other settings, and `:topic:<name>` for the senders of a compacted topic
-    mirrors        hash     topic name -> a time that changes while `redbroker mirror` runs, see metadata/mirrors.py
+    mirrors        hash     topic name -> a time that changes while a mirror runs, see features/mirror/heartbeats.py
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
     taken          hash     worker -> the changes that it is writing, see take_changes.lua
     replicas       hash     `recognized`: the greatest number of replicas that were seen at the same time

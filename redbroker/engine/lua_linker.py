@@ -73,9 +73,10 @@ def _parse(source: str) -> Branch:
 
 
 def _format_branch(branch: Branch, undefined: dict[str, str]) -> str:
-    """Return the code of a branch, after the functions that it needs.
+    """Return the Lua code of an `if` branch, beginning with the definitions of the library functions that it calls.
 
-    `undefined` has the sources of the functions that are not visible at its start, by name and in their order.
+    `undefined` has the sources of the functions that are not visible at its start, by name and in their order. One that
+    only an inner branch calls is defined there, so that a run which skips that branch does not pay for it.
     """
     texts = []
     remaining = undefined

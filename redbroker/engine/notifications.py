@@ -286,12 +286,15 @@ class Notifications:
 
         A notification has the form `<prefix> <counter>`. For a partition, the prefix is the log end offset. Waiters are
         not woken yet if `gate` says that the high watermark must reach this offset first.
+
+        A message `batch <position and bytes> <counter>` carries the appended batch itself. It is kept for `get_batch`,
+        and wakes no one.
         """
         state = self._channels.get(channel)
         if state is None:
             return
         # This runs for each append, so it stays in one function.
-        if state.waiters or not state.listeners:
+        if state.waiters or not state.listeners:  # a channel with only listeners has messages without counters
             prefix, _, digits = message.partition(b" ")
             if digits.isdigit() and self._is_from_own_database(digits):
                 end = int(prefix) if prefix.isdigit() else NO_END

@@ -108,8 +108,8 @@ async def wait_for_storage[T](
     Redis may not be ready yet, because containers start in any order, or because a failover is under way. With the
     embedded server there is no retry: this process starts that server itself, so waiting would not help.
 
-    With `outage`, an outage is noted there, and waited for without a limit. A topic that another team must create is
-    no outage.
+    A caller that passes `outage` waits without a limit while the storage cannot serve, and finds the error in that
+    object meanwhile. The limit still applies to a missing topic, which another team may have to create.
     """
     limited_wait = Outage()
     backoff = Backoff(RETRY_S)

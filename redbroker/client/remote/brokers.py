@@ -80,6 +80,7 @@ class Brokers:
         codecs.lookup("idna")  # Python imports this codec when it encodes the first host name
         await self.load_metadata(topics=[])
         if self.principal == UNKNOWN_PRINCIPAL and self.are_workers:
+            # The name of this login is in its certificate or token. Errors about permissions need it, so ask for it.
             response = await self.ask("report", report="principal")
             self.principal = orjson.loads(raise_if_error(response).json)
 
@@ -195,6 +196,8 @@ class Brokers:
         """Note that a request has not reached its leader or coordinator. If that lasts, prefer another broker.
 
         A broker that is cut off from the controller still responds, and names the former leaders for ever.
+
+        `_misdirected_since_s` is when the present series of such errors began, and `_misdirected_s` its latest one.
         """
         now_s = time.monotonic()
         if now_s - self._misdirected_s > 2 * RESPONSE_S:  # the errors before this one have ended
@@ -261,6 +264,7 @@ class Brokers:
             if not connection.pending_requests:
                 return connection
         if len(connections) < connections_max:
+            # A service that has reached the cluster before retries a rejected login. A command (one broker) fails.
             new_connection = BrokerConnection(
                 self.target, address, has_logged_in=lambda: bool(self.nodes) and not self.uses_one_broker
             )
@@ -277,7 +281,7 @@ class Brokers:
         self.cluster_id = metadata.cluster_id or ""
         if nodes != self.nodes:
             self.nodes = nodes
-            self._coordinators = {}
+            self._coordinators = {}  # they may have moved
             self._addresses = list(dict.fromkeys([responder, *self.target.addresses, *nodes.values()]))
         self._prune_connections(live_addresses={responder, *nodes.values()})
 

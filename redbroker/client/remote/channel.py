@@ -211,6 +211,7 @@ class Channel(asyncio.BufferedProtocol):
         if len(received) < SIZE.size:
             return SIZE.size
         size: int = SIZE.unpack_from(received)[0]
+        # Before the first response, the server may speak another protocol, whose bytes would look like a huge size.
         size_max = RESPONSE_BYTES_MAX if self.versions else FIRST_RESPONSE_BYTES_MAX
         if not RESPONSE_HEAD.size < size <= size_max:
             raise MalformedMessage(f"a response of {size} bytes")

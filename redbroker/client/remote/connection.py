@@ -110,7 +110,7 @@ class BrokerConnection:
                     channel = await Channel.open(*self._address, target.tls, target.client_id)
                     self.channel = channel
                     if self._is_closed:
-                        raise EOFError
+                        raise EOFError  # `close` was called while the socket was being opened
                     await channel.load_api_versions(VERSION)
                 self._refuse_outdated_worker(channel)
             await self._log_in(channel, password)

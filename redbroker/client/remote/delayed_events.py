@@ -41,7 +41,11 @@ class RemoteDelayedEvents:
         timeout_ms: int,
         transaction: tuple[str, ProducerEpoch] | None = None,
     ) -> None:
-        """Send uncompressed events to the leader of their partition. Raises UNSUPPORTED_VERSION on Apache Kafka."""
+        """Send uncompressed events to the leader of their partition. Raises UNSUPPORTED_VERSION on Apache Kafka.
+
+        The worker keeps them until they are due. `sender` and `number` identify this call, so that a repetition stores
+        nothing twice. `transaction` has the transactional id and the producer, if the events belong to one.
+        """
         if reason := self.find_missing_support(topic.name):
             raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, reason)
         partition_fields = {

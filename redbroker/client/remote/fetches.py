@@ -79,7 +79,8 @@ class RemoteFetches:
     async def wait(self, reads: Sequence[tuple[Read, ReadResult | None]], timeout_s: float) -> dict[int, ReadResult]:
         """Start requests for the reads that have neither a request nor a result, then wait until any request ends.
 
-        Reads that have just found nothing wait for a request to their leader that is about to end, and then join it.
+        Each read comes with its last result, or None. If all reads of a leader have just found nothing, and a request
+        to it is about to end, they are not sent yet: the next call requests all of them together.
         After `timeout_s`, it returns without an error. It returns no results, because `read` takes them.
         """
         reads_by_leader = self._group_unrequested(reads)
@@ -156,7 +157,7 @@ class RemoteFetches:
                 leader,
                 FETCH,
                 [make_fetch_part(read) for read in sent_reads],
-                wait_s=WAIT_S,
+                wait_s=WAIT_S,  # not sent: it selects a connection for requests that wait, and extends the time limit
                 max_wait_ms=int(1000 * wait_s),
                 min_bytes=1,
                 max_bytes=max_bytes,
@@ -169,7 +170,7 @@ class RemoteFetches:
                 await asyncio.sleep(delay_s)  # the metadata is refreshed meanwhile
             for read, result in zip(reads, results, strict=True):
                 self._results[_get_position(read)] = result
-                if isinstance(result, ReadResult):
+                if isinstance(result, ReadResult):  # `_start_fetch` takes a read from another offset for a seek
                     next_offset = result.batches[-1].next_offset if result.batches else read.offset
                     self._next_offsets[read.topic.hex, read.partition] = next_offset
         finally:

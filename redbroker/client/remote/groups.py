@@ -76,6 +76,11 @@ class RemoteGroups:
         return await repeat(partial(self._send_heartbeat, name, heartbeat), within_s=BRIEF_WAIT_S if is_leaving else 0)
 
     async def _send_heartbeat(self, name: str, heartbeat: ConsumerHeartbeat) -> HeartbeatResponse:
+        """Send one ConsumerGroupHeartbeat, and return the member's epoch and assignment. Raises its error.
+
+        The cached group gets the brokers' timeouts, for `settings_of`, and the time of a change, after which
+        `wait_for_change` lets the next heartbeats follow sooner.
+        """
         check_group_id(name)
         is_joining = heartbeat.member_epoch == 0
         if is_joining or name not in self._cached_groups:
@@ -97,7 +102,7 @@ class RemoteGroups:
                 server_assignor=heartbeat.assignor,
                 topic_partitions=None if heartbeat.owned is None else _group_by_topic(heartbeat.owned),
                 label=None if heartbeat.label is None else heartbeat.label._asdict(),
-                asks_if_reconciling=True,
+                asks_if_reconciling=True,  # only workers answer: whether the member still waits for partitions
             )
             if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")

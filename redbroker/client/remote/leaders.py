@@ -191,9 +191,9 @@ class Leaders:
         if errors.keys() - {ErrorCode.THROTTLING_QUOTA_EXCEEDED}:
             self.topics.changed()
         if any(choose_remedy(error) is Remedy.LOOK_UP for error in errors.values()):
-            self.brokers.note_wrong_broker()
+            self.brokers.note_wrong_broker()  # if this lasts, another broker is asked for the metadata
         if leader_error_codes := errors.keys() & LEADER_ERRORS:
-            self._failed_s = time.monotonic()
+            self._failed_s = time.monotonic()  # the health check reads both times: `is_failing` and `is_working`
             self._outage.note(errors[leader_error_codes.pop()])
         else:
             self._worked_s = time.monotonic()

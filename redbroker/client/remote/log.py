@@ -139,7 +139,11 @@ class RemoteLog:
         return [response if isinstance(response, KafkaError) else response.low_watermark for response in responses]
 
     async def _find_epoch_ends(self, queries: PartitionLookups, *, fail_fast: bool) -> list[EpochEnd | KafkaError]:
-        """Send OffsetForLeaderEpoch for each (topic, partition, leader epoch). No partition may occur twice."""
+        """Send OffsetForLeaderEpoch for each (topic, partition, leader epoch). No partition may occur twice.
+
+        The request must also name the partition's current epoch, which comes from the cache. If a leader rejects that
+        as outdated (fenced), the query is repeated with the epoch that the leader reports.
+        """
         parts = [(topic, partition, {"leader_epoch": epoch}) for topic, partition, epoch in queries]
 
         def set_current_epochs() -> None:
@@ -212,14 +216,17 @@ class RemoteLog:
         while True:
             results = await self._leaders.ask(partition_api, parts, **fields)
             outcomes = zip(parts, results, strict=True)
-            should_repeat = any(self._may_pass(partition_api, part, result) for part, result in outcomes)
+            should_repeat = any(self._is_worth_repeating(partition_api, part, result) for part, result in outcomes)
             if time.monotonic() >= deadline_s or not should_repeat:
                 return results
             await backoff.sleep()
             before_retry()
 
-    def _may_pass(self, partition_api: PartitionApi, part: Part, result: Any) -> bool:
-        """Return whether the result of a partition is an error that the same request may not get again."""
+    def _is_worth_repeating(self, partition_api: PartitionApi, part: Part, result: Any) -> bool:
+        """Return whether the result of a partition is an error that the same request may not get again.
+
+        That is a temporary error, while the cached topic still has this partition.
+        """
         if not isinstance(result, KafkaError) or not is_temporary(result):
             return False
         if partition_api is FETCH and result.code in WRONG_EPOCH:  # the caller has chosen the epoch, and must know

@@ -32,7 +32,11 @@ class RemotePresenceLink:
         self._tasks = TaskSet()
 
     async def hold(self, group: str, member_id: str, on_change: Callable[[bool], None]) -> None:
-        """Report each lost connection until cancelled, and then delete the member's entry. A check connects again."""
+        """Call `on_change(False)` whenever the connection to the worker is lost, until this is cancelled.
+
+        That connection shows the group that the member lives. The next `check` connects again. At the end, the worker
+        is asked to delete the member's entry.
+        """
         self._callbacks[group, member_id] = on_change
         try:
             await asyncio.Event().wait()
@@ -42,7 +46,10 @@ class RemotePresenceLink:
                 self._tasks.start(self._forget(group, member_id))
 
     async def check(self, group: str, member_id: str, suspect_ids: Sequence[str]) -> Sighting:
-        """Report to a worker that the member is present with this connection, and return which others are absent."""
+        """Report to a worker that this member has this connection, and return which of `suspect_ids` have none.
+
+        So a group notices a dead member before its session ends. With Apache Kafka, the result is empty.
+        """
         if self._connection is None and not self._brokers.has_api("check_presence"):
             return Sighting()
         response = await self._ask(group_id=group, member_id=member_id, suspect_ids=suspect_ids, gone_ids=[])
@@ -63,10 +70,11 @@ class RemotePresenceLink:
             await self._ask(group_id=group, member_id=member_id, suspect_ids=[], gone_ids=[], leaves=True)
 
     async def _ask(self, **fields: Any) -> Any:
-        """Send a request, and return its response. If the worker is gone, the next one goes to another.
+        """Send CheckPresence to the worker in use, and return its response. Raises its error.
 
-        A worker that only loses the connection is tried again first. It stores that the members are absent, so they
-        have no time for one that may be out of reach.
+        If a new connection to that worker gets no response, the next request goes to another one. If an open connection
+        breaks, the same worker is tried again first: it has marked the members as absent, so they must return quickly,
+        and another worker may be out of reach.
         """
         if self._connection is None:
             self._connection = self._choose_connection()

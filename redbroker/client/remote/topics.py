@@ -127,7 +127,7 @@ class RemoteTopics:
                 self.changed()
         topic = self._topics.get(name)
         if topic is None:
-            self._missing_since_s.pop(name, None)
+            self._missing_since_s.pop(name, None)  # it is still wanted, so `_forget_if_unused` counts from the start
         return topic
 
     def by_id(self, topic_id: UUID) -> Topic | None:
@@ -178,7 +178,11 @@ class RemoteTopics:
     # --- reading ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Read the topics every `metadata_refresh_ms` and after `changed`, until cancelled. Logs an outage."""
+        """Read the topics every `metadata_refresh_ms` and after `changed`, until cancelled. Logs an outage.
+
+        Usually it reads only the topics that this process has asked for. If the list of all topics was ever needed,
+        that is read every `LIST_INTERVAL_S`. The pause between two reads grows while errors keep asking for more.
+        """
         outage = OutageLog("No broker has responded")
         backoff = Backoff(GAP_S, GAP_S_MAX)
 
@@ -216,8 +220,8 @@ class RemoteTopics:
                 listed_names = {entry.name for entry in entries}
                 for name in self._topics.keys() - listed_names - self._names_in_use:
                     self._remove(name)
-                # The list omits topics that this login may not see. So ask by name for missing topics that are in use.
-                # Nor does it say whose configs this login may read.
+                # The list omits topics that this login may not see, and does not say whose configs it may read. So ask
+                # again by name for the topics that this process uses, and for new ones.
                 names = self._choose_names_to_read() | {entry.name for entry in entries if self._needs_configs(entry)}
                 other_entries = [entry for entry in entries if entry.name not in names]
                 await self._update(other_entries + await self._read_metadata(names))
@@ -345,7 +349,7 @@ class RemoteTopics:
     def _store_topic(self, entry: Any, configs: TopicConfigs | None) -> None:
         """Store one topic of a Metadata response, and notify the watchers if more than its leaders has changed.
 
-        Without `configs`, it keeps those that it had.
+        Without `configs`, it keeps those that it had. A new one then gets `HIDDEN_CONFIGS`, which limit nothing.
         """
         previous = self._topics.get(entry.name)
         cached = self._cached_by_id.get(entry.topic_id)
@@ -404,6 +408,7 @@ class RemoteTopics:
             self._notify_watchers()
 
     def _warn_of_loss(self, name: str) -> None:
+        """Warn that a topic in use is gone. Commands, which use one broker, do not warn."""
         if name in self._names_in_use and not self._brokers.uses_one_broker:
             log.warning("Topic %s was deleted, or the cluster has lost it.", name)
 
@@ -424,7 +429,7 @@ class RemoteTopics:
             return bool(result.topic_authorized_operations & write_bit)
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             new_topic = {"name": name, "num_partitions": 1, "replication_factor": BROKER_DEFAULT}
-            result = await self._validate(new_topic)
+            result = await self._validate(new_topic)  # a dry run of CreateTopics
         error = parse_error(result)
         if error is not None and is_temporary(error):
             raise error

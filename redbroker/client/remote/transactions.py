@@ -56,7 +56,7 @@ class RemoteTransactions:
         self._appends = appends
         self._offsets = offsets
         self._unanswered_ends: dict[ProducerEpoch, bool] = {}  # EndTxn without a result, and whether it commits
-        self._outcomes: dict[ProducerEpoch, Outcome] = {}  # what `_settle` has found out about those
+        self._outcomes: dict[ProducerEpoch, Outcome] = {}  # what `_find_out_outcome` has found out about those
         self._timeouts_ms: dict[str, int] = {}
         self._is_private: dict[str, bool] = {}
 
@@ -76,6 +76,8 @@ class RemoteTransactions:
 
         `is_private` says that no other producer can have this id. If the brokers fence it, they have lost its latest
         epochs, so it begins again instead of raising PRODUCER_FENCED.
+
+        `outlives_restore` has no effect here, because Kafka's protocol has no field for it.
         """
         if self._brokers.features.get("transaction.version", 0) < 2:
             raise KafkaError(
@@ -86,7 +88,7 @@ class RemoteTransactions:
         _remember(self._timeouts_ms, name, timeout_ms)
         _remember(self._is_private, name, is_private)
         if previous is not None and previous in self._unanswered_ends:
-            await self._settle(name, previous)
+            await self._find_out_outcome(name, previous)
         latest_producer = self._outcomes[previous].next_producer if previous in self._outcomes else previous
         return await self._request_epoch(name, latest_producer)
 
@@ -166,7 +168,7 @@ class RemoteTransactions:
         producer = ProducerEpoch(*divmod(number, EPOCHS_PER_PRODUCER_ID))
         try:
             if producer in self._unanswered_ends:
-                await self._settle(name, producer)
+                await self._find_out_outcome(name, producer)
         except KafkaError as error:
             if error.code is not ErrorCode.PRODUCER_FENCED:
                 raise
@@ -182,7 +184,7 @@ class RemoteTransactions:
         self._timeouts_ms.pop(name, None)
         self._is_private.pop(name, None)
 
-    async def _settle(self, name: str, producer: ProducerEpoch) -> None:
+    async def _find_out_outcome(self, name: str, producer: ProducerEpoch) -> None:
         """Repeat an EndTxn request that got no result, and remember the outcome of its transaction in `_outcomes`.
 
         If the broker responds that the transaction is over, this asks for a new epoch. That raises if another producer
@@ -201,7 +203,11 @@ class RemoteTransactions:
         _remember(self._outcomes, producer, outcome)
 
     async def _request_epoch(self, name: str, previous: ProducerEpoch | None) -> ProducerEpoch:
-        """Return a new producer id and epoch. A private id also gets them if the brokers have lost `previous`."""
+        """Return a new producer id and epoch. Raises PRODUCER_FENCED if another producer has replaced `previous`.
+
+        No other producer can have a private transactional id. There, that error means that the brokers have lost
+        `previous`, so the id is initialized again.
+        """
         try:
             return await self._send_init(name, previous)
         except KafkaError as error:

@@ -184,7 +184,7 @@ class StoredAudit:
         self._added.set()
 
     async def run(self) -> None:
-        """Store the lines that are added. Never returns."""
+        """Store the lines that are added, with a pause after each write that grows after failures. Never returns."""
         backoff = Backoff(GATHER_S, RETRY_S_MAX)
 
         async def store() -> None:
@@ -218,7 +218,7 @@ class StoredAudit:
                 problem = error.message
         if problem and not self.problem:
             log.warning("The audit log cannot be stored for the console, and is only written here: %s", problem)
-        self.problem = problem
+        self.problem = problem  # so one outage logs one warning
         return not problem
 
     async def _send_part(self, part: Part) -> None:

@@ -91,6 +91,8 @@ class Expiry:
         """Check up to `AT_ONCE` hashes that are due, and return their number.
 
         Expired hashes are deleted. The others are scheduled again, for the time that they have left.
+
+        These hashes store their own deadline, because their master could evict a key with Redis's expiry too early.
         """
         # Claiming the due hashes keeps other processes from checking them for a while. `claim` identifies this claim.
         claim, *due_keys = await self._change_deadlines(claim_max=AT_ONCE)

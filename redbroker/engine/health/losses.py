@@ -37,6 +37,9 @@ def merge_entries(entries: Iterable[tuple[str, int]]) -> list[Loss]:
     """Return one loss for each truncation that is not forgotten, the newest first. An entry is a member and its time.
 
     The entries must be sorted by time. Those with an unknown form are skipped, because a later version has stored them.
+
+    An entry is `<topic> <partition> <offset> <lost records>`. Several processes can report the same truncation, and the
+    largest count wins. `FORGOTTEN` in place of the count says that an operator has dismissed it.
     """
     losses: dict[tuple[str, ...], Loss] = {}
     for member, time_ms in entries:
@@ -95,6 +98,7 @@ class Losses:
         return losses
 
     async def _store(self, times_by_member: dict[str, int]) -> None:
+        """Add members with their times to the sorted set, and remove the oldest ones beyond `ENTRIES_MAX`."""
         if not times_by_member:
             return
         key = self._key

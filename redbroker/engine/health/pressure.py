@@ -5,7 +5,7 @@
     everything else           normal   normal, retention is faster     normal, retention is faster
 
 Above a share that is `RELIEF_SHARE` smaller than `memory_throttle_share`, records that are also in the bucket leave
-Redis, until it is at this share again (engine/tier/).
+Redis, until it is at this share again (features/tier/).
 
 The used memory is what Redis compares to `maxmemory`: without the buffers for replicas and the append-only file. A
 master without `maxmemory` never has a limit. A level ends only when the share is `MARGIN` below the point where it
@@ -186,7 +186,7 @@ class Pressure:
         for address, call in calls.items():
             if isinstance(call.exception(), KafkaError):
                 share = self.shares.get(address)
-                limits[address] = 0
+                limits[address] = 0  # so it counts as having no bytes to free, and none to spare
             else:
                 call.result()  # raises any other error
                 share = _compute_memory_share(infos[address], self.evictable.get(address, 0))
@@ -229,7 +229,7 @@ class Pressure:
         self._excess_bytes = {}
         for address, share in shares.items():
             bytes_above = (share - relief_share) * limits[address]
-            self._free_bytes_min = min(self._free_bytes_min, -bytes_above)
+            self._free_bytes_min = min(self._free_bytes_min, -bytes_above)  # for `check_interval_s`
             if share > relief_share:
                 self._excess_bytes[address] = round(bytes_above)
         if self._excess_bytes:

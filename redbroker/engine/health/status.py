@@ -194,6 +194,7 @@ class ClusterStatus:
         """Send one call of count_records.lua, which counts the records at the beginning of a range."""
         keys = self._build_keys(offsets.topic, offsets.partition)
         script_keys = keys.log, keys.epochs, keys.state, keys.objects, keys.transactions, keys.aborted, keys.producers
+        # A topic that was compacted earlier can have gaps in its offsets, which must not count as records.
         reads_gaps = not offsets.topic.compacted
         return self._storage.run(script("count_records"), script_keys, (offsets.start, offsets.end, int(reads_gaps)))
 

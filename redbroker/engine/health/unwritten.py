@@ -64,7 +64,11 @@ async def _search_master(storage: Storage, routing_key: bytes, prefix: str, keys
 
 
 async def _load_keyspace(storage: Storage, routing_key: bytes) -> _Keyspace | None:
-    """Describe the keys of a master. Return None if a log can be missing there: it moves a slot, or evicts any key."""
+    """Return the number of keys on a master, and values that change with a restart, a failover or a move of slots.
+
+    Return None if a SCAN could miss a log there, because the master moves a slot or may evict any key, or if its INFO
+    lacks these values.
+    """
     info = parse_info(await storage.call(routing_key, "INFO", fail_fast=True))
     identity = [info.get("run_id", ""), info.get("master_replid", "")]
     statistics = re.match(r"keys=(\d+)", info.get(f"db{storage.database}", ""))
@@ -81,7 +85,10 @@ async def _load_keyspace(storage: Storage, routing_key: bytes) -> _Keyspace | No
 
 
 async def _scan(storage: Storage, routing_key: bytes, prefix: str, keys_max: int) -> list[TopicPartition]:
-    """Return the partitions that have only the keys of a new one; none if the scan takes far longer than expected."""
+    """Return the partitions of retry topics on one master that have only the keys of a new partition, so no log.
+
+    Return none if the scan takes about twice as many pages as `keys_max` keys need.
+    """
     key_pattern = re.compile(re.escape(prefix.encode()) + rb":\{([\w.-]+):(\d+)\}:(.*)", re.DOTALL)
     suffixes = defaultdict[TopicPartition, set[bytes]](set)
     cursor = b"0"

@@ -152,7 +152,10 @@ class Configs:
         return None
 
     def group_settings(self, group: str) -> Settings:
-        """Return the settings for a group: those of the engine, replaced by the group's configs."""
+        """Return the settings for a group: those of the engine, replaced by the group's configs.
+
+        The dead-letter topic of a job queue (`DLQ`) also serves its share group, unless one is set for that.
+        """
         if group in self._group_configs and group not in self._group_settings:
             configs = self._group_configs[group]
             settings = self._settings.model_copy(update=to_group_settings(configs))
@@ -258,7 +261,7 @@ class Configs:
             await self._store(self._keys.group_configs, fields, audit=audit)
 
     def _settings_with_rules(self, broker: Mapping[str, str]) -> Settings:
-        """Return a copy of this process's own settings, overridden by the cluster rules in these broker configs."""
+        """Return a copy of this process's own settings, in which these broker configs replace the matching ones."""
         rules = {}
         for config in broker.keys() & CLUSTER_RULE_CONFIGS.keys():
             setting = str(CLUSTER_RULE_CONFIGS[config].setting)
@@ -284,7 +287,10 @@ class Configs:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, problem)
 
     def _find_contradictions(self, settings: Settings) -> Iterator[str]:
-        """Yield a sentence for each way in which these rules contradict each other, or the configs of a group."""
+        """Yield a sentence for each way in which these rules contradict each other, or the configs of a group.
+
+        The rules are the settings that broker configs override for all processes. `RULES` has their config names.
+        """
         for lower, higher, gap in ORDERED_SETTINGS:
             # The setting named `lower` must be at least `gap` below the one named `higher`.
             low = getattr(settings, lower)

@@ -83,7 +83,7 @@ class Creators:
         self._send_without_waiting("HDEL", name)
 
     async def _create_in_reserve[T](self, creator: str, super_user: bool, store: Callable[[int], Awaitable[T]]) -> T:
-        """Call `store` with the limit for this creator, who may use the reserve of a full list."""
+        """Call `store` with a limit above that of the full list: the fewer entries `creator` has, the higher it is."""
         await self._refresh_counts()
         user_count = self._counts[creator]
         self._counts[creator] += 1  # count it now, so that concurrent requests of this client see it

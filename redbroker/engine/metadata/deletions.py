@@ -52,7 +52,10 @@ class Deletions:
         self._unfinished = unfinished
 
     async def finish_abandoned(self) -> None:
-        """Drop the logs of topics whose deletion is unfinished for `ABANDONED_S`."""
+        """Drop the logs of topics whose deletion is unfinished for `ABANDONED_S`.
+
+        The worker that began it has probably died. Redis is asked first whether another one has finished it since.
+        """
         now = time.monotonic()
         for topic_id, (topic, since) in list(self._unfinished.items()):
             if now - since > ABANDONED_S:

@@ -103,7 +103,7 @@ class Durability:
         configured = self._min_insync
         if topic is not None and topic.min_insync_replicas:
             configured = topic.min_insync_replicas
-        if self._in_sync_min:  # as in Kafka, a topic needs no more copies than there are
+        if self._in_sync_min:  # with voters. As in Kafka, a topic needs no more copies than there are
             return max(min(configured or 0, 1 + self._replicas_by_slot[slot]), self._in_sync_min)
         return configured or 1 + self._replicas_by_slot[slot]
 
@@ -174,7 +174,7 @@ class Durability:
         If voters track which replicas are in sync, any number is allowed: one that is too high means all copies, as in
         Kafka.
         """
-        if self._in_sync_min:
+        if self._in_sync_min:  # it is set only with voters
             return
         new_value = configs.get(MIN_INSYNC)
         if new_value is not None and new_value != before.get(MIN_INSYNC) and int(new_value) > self.replication_factor:

@@ -66,7 +66,11 @@ class ListCopy(Follower):
         await self.store(name, value=b"")  # the script deletes an entry whose value is empty
 
     async def _read(self) -> None:
-        """Apply the latest changes to the copy. Read the whole list if that is due, or if changes may be missing."""
+        """Apply the latest changes to the copy. Read the whole list if that is due, or if changes may be missing.
+
+        The whole list is read regularly because a failover can undo changes without a trace in their journal. The
+        interval grows with the `size` of the list and with the number of workers that read it.
+        """
         position, journal_has_gap, size, readers, changes = await self._read_journal()
         entries = self._entries
         if changes:

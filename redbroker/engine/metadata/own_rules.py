@@ -66,7 +66,10 @@ class OwnRules:
             self._lifetime.run(self._renew(process + instance, process, own_rules))
 
     async def read(self) -> Values:
-        """Return the running processes that have their own value for a rule, by broker config and value."""
+        """Return the running processes with a local setting that belongs in a broker config, by config and value.
+
+        Each process stores its entry with the time at which it expires, so those of dead processes are skipped.
+        """
         now_s, _ = await self._storage.call(self._key, "TIME")
         entries: set[tuple[str, str, str]] = set()
         reply = await self._storage.call(self._key, "HGETALL", self._key)

@@ -79,7 +79,11 @@ class Security(NotifiedFollower):
     async def change(
         self, *, users: Fields | None = None, acls: Fields | None = None, quotas: Fields | None = None
     ) -> None:
-        """Set and remove fields, all or none. Afterwards, this process uses the change. Raises POLICY_VIOLATION."""
+        """Set and remove users, ACLs and quotas in one atomic step; a value of None removes its entry.
+
+        Afterwards, this process uses the change. The script also queues it for the audit log, and stores the random
+        secret if the workers have no shared one yet. Raises POLICY_VIOLATION if there would be too many entries.
+        """
         keys = self._keys
         hashes = keys.users, keys.acls, keys.quotas
         tables = {"users": users, "acls": acls, "quotas": quotas}
@@ -122,7 +126,7 @@ class Security(NotifiedFollower):
         with self._moving_to(position):
             if is_complete:  # the reply has the whole tables, not only their changes
                 self.users, self.acls, self.quotas = map(parse_hash, tables)
-                self.changed_acls = None
+                self.changed_acls = None  # for the callbacks: any ACL may have changed
             else:
                 users, acls, quotas = map(parse_changes, tables)
                 if users:

@@ -109,7 +109,7 @@ class TopicCache:
             self._with_delayed_events.add(name)
         else:
             self._with_delayed_events.discard(name)
-        if "." in name:
+        if "." in name:  # for `_find_colliding`: as in Kafka, `a.b` and `a_b` cannot both exist
             self._dotted_names[name.replace(".", "_")] = name
         self._notify()
         return topic

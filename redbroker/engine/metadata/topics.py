@@ -108,8 +108,8 @@ class Topics(TopicCache, NotifiedFollower):
         self.on_vanished: Callable[[Topic], None] = lambda topic: None
         """Is called for a topic that is gone because Redis has returned empty, or with older data."""
         self.losses = 0
-        self.is_listed = True  # an engine reads all topics when it opens
         """How often Redis was empty, although there were topics."""
+        self.is_listed = True  # an engine reads all topics when it opens
         # The partitions and configs that `ensure` was last called with, by topic.
         self._ensured: dict[str, tuple[int | None, Mapping[str, ConfigValue | None] | None]] = {}
 
@@ -124,7 +124,7 @@ class Topics(TopicCache, NotifiedFollower):
         if not stored:
             return None
         topic = self._put(name, stored)
-        self._local_changes.setdefault(name, 0)  # its version is unknown
+        self._local_changes.setdefault(name, 0)  # so the next reload reads it again; 0: its version is unknown
         return topic
 
     async def refresh(self) -> None:
@@ -215,6 +215,9 @@ class Topics(TopicCache, NotifiedFollower):
         """Create a topic and its logs. If `partitions` is None or -1, it gets `num_partitions`.
 
         Raises TOPIC_ALREADY_EXISTS, INVALID_TOPIC_EXCEPTION, INVALID_PARTITIONS, INVALID_CONFIG or POLICY_VIOLATION.
+
+        If Redis has lost the list of topics, but still has logs with this name, the topic takes over their id and so
+        keeps their records.
         """
         check_name(name)
         count = self._settings.num_partitions if partitions in (None, -1) else partitions
@@ -235,15 +238,15 @@ class Topics(TopicCache, NotifiedFollower):
         keys = self._keys
         script_keys = keys.topics, keys.versions, keys.changes, keys.journal
         args = (name, topic_id.hex, count, orjson.dumps(overrides))
-        note = self._changes.build_note("create topic", topic=name, partitions=count)
+        audit_note = self._changes.build_note("create topic", topic=name, partitions=count)
         version, created_ms = await self._creators.create(
-            name, lambda limit: self._write("create_topic", script_keys, (*args, limit), note)
+            name, lambda limit: self._write("create_topic", script_keys, (*args, limit), audit_note)
         )
         stored = pack_topic(topic_id, count, overrides, int(created_ms))
         topic = self._cache_written(int(version), name, stored)
         await self._open_logs(topic, first_partition=0)
         if surviving_logs and await self._has_stored_events(topic):
-            await self.mark_delayed_events(topic)
+            await self.mark_delayed_events(topic)  # waiting events are appended only in topics with this mark
             return self.by_id(topic.id) or topic
         return topic
 
@@ -344,7 +347,7 @@ class Topics(TopicCache, NotifiedFollower):
             (name, topic.hex),
             self._changes.build_note("delete topic", topic=name),
         )
-        self._local_changes[name] = int(version)
+        self._local_changes[name] = int(version)  # so that an older reply to a reload does not bring the topic back
         self._remove(topic)
         self._creators.forget(name)
         try:
@@ -365,8 +368,8 @@ class Topics(TopicCache, NotifiedFollower):
             self._check_partition_count(count)
             return count, {}
 
-        note = self._changes.build_note("add partitions", topic=name, partitions=count)
-        before, after = await self._swap(name, add_partitions, note, validate_only=validate_only)
+        audit_note = self._changes.build_note("add partitions", topic=name, partitions=count)
+        before, after = await self._swap(name, add_partitions, audit_note, validate_only=validate_only)
         if not validate_only:
             await self._open_logs(after, before.partitions)
         return after
@@ -388,16 +391,17 @@ class Topics(TopicCache, NotifiedFollower):
             self._check_configs(overrides, topic)
             return topic.partitions, dict.fromkeys(removed) | {key: overrides[key] for key in set}
 
-        note = self._changes.build_note(
+        audit_note = self._changes.build_note(
             "change configs", topic=name, **format_assignments(dict.fromkeys(removed) | dict(set))
         )
-        _, after = await self._swap(name, change_configs, note, validate_only=validate_only)
+        _, after = await self._swap(name, change_configs, audit_note, validate_only=validate_only)
         return after
 
     async def mark_delayed_events(self, topic: Topic) -> None:
-        """Set `has_delayed_events` of a topic, and wait until the copies have that. Raises KafkaError.
+        """Set `has_delayed_events` of a topic, and wait until the replicas have that. Raises KafkaError.
 
-        It also writes if the topic has the mark already, because the process that has set it may still wait for them.
+        Only topics with this flag are watched for due events. It also writes if the topic has the flag already, because
+        the process that has set it may still wait for the replicas.
         """
         keys = self._keys
         script_keys = (keys.topics, keys.versions, keys.changes, keys.journal)
@@ -448,7 +452,12 @@ class Topics(TopicCache, NotifiedFollower):
             raise
 
     async def _load(self, check: bool, names: Iterable[str]) -> None:
-        """Read the journal and the topics in `names`, notice if Redis was emptied, and update the cache."""
+        """Update the cache from the journal of changes in Redis and the topics in `names`. Notice if Redis was emptied.
+
+        If it was, and there were tiered topics, the cache stays as it is and this raises, because those can be restored
+        from the bucket. Otherwise the loss is logged, and stored for `redbroker doctor`. With `check`, a lost list of
+        topics is an error even if the version is unchanged.
+        """
         position, *reply = await self._read_journal(int(check), LEVEL, *names)
         version = int(position.partition(b" ")[0])
         had_topics = bool(self._read_version and self._topics)
@@ -461,8 +470,8 @@ class Topics(TopicCache, NotifiedFollower):
         if not reply:  # nothing has changed
             return
         if self._lost:
-            await self._record_loss()
-        self.check_lost()
+            await self._block_new_processes()
+        self.check_lost()  # raises if `_lost`
         if was_emptied:
             log.error(
                 "Redis was emptied, by FLUSHALL, FLUSHDB (as in a cache.clear()) or a lost disk. All topics (%d) and"
@@ -483,7 +492,7 @@ class Topics(TopicCache, NotifiedFollower):
                 key = self._keys.losses
                 await self._storage.call(key, "ZADD", key, "NX", int(time.time() * 1000), EMPTIED)
 
-    async def _record_loss(self) -> None:
+    async def _block_new_processes(self) -> None:
         """Note in Redis that it has lost tiered topics, so that new processes refuse to start on the empty data.
 
         The note expires after `LOST_REFRESHES` reload intervals, unless a process that knows of the loss renews it.
@@ -530,6 +539,7 @@ class Topics(TopicCache, NotifiedFollower):
     async def _poll(self) -> bool:
         """Reload, and finish abandoned deletions. Return whether that has succeeded. Log a serious error only once."""
         try:
+            # An idle process first makes the cheaper check whether anything has changed.
             if not self._storage.idleness.is_idle or await self._may_be_outdated():
                 await self.reload(check=True)
             self._error_reported = False
@@ -560,9 +570,9 @@ class Topics(TopicCache, NotifiedFollower):
         if not values:
             return
         keys = self._keys
-        note = self._changes.build_note("change configs", **format_assignments(values)) if audit else ((), ())
+        audit_note = self._changes.build_note("change configs", **format_assignments(values)) if audit else ((), ())
         script_keys = key, keys.versions, keys.changes, keys.journal
-        await self._write("set_configs", script_keys, (orjson.dumps(values),), note)
+        await self._write("set_configs", script_keys, (orjson.dumps(values),), audit_note)
         await self.reload()
 
     def _check_configs(self, configs: Mapping[str, str], before: Topic | None) -> None:
@@ -617,9 +627,9 @@ class Topics(TopicCache, NotifiedFollower):
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"There is no topic {name[:NAME_LENGTH_MAX]!r}.")
         return stored, self._unpack(name, stored)
 
-    async def _write(self, operation: str, keys: tuple[bytes, ...], args: tuple[Any, ...], note: Note) -> Any:
-        """Run a script that changes metadata, with the `note` for the audit log, and wait for the copies."""
-        note_keys, note_args = note
+    async def _write(self, operation: str, keys: tuple[bytes, ...], args: tuple[Any, ...], audit_note: Note) -> Any:
+        """Run a script that changes metadata, with its entry for the audit log, and wait for the replicas."""
+        note_keys, note_args = audit_note
         # If too few copies confirm the change, log a warning instead of raising a timeout. Kafka's clients do not retry
         # such a request, and a retry by the user would fail, for example because the topic exists by then.
         return await self._durability.write(
@@ -630,7 +640,7 @@ class Topics(TopicCache, NotifiedFollower):
         self,
         name: str,
         change: Callable[[Topic], tuple[int, Mapping[str, str | None]]],
-        note: Note,
+        audit_note: Note,
         *,
         validate_only: bool,
     ) -> tuple[Topic, Topic]:
@@ -646,7 +656,7 @@ class Topics(TopicCache, NotifiedFollower):
             if validate_only:
                 return before, self._unpack(name, packed)
             script_keys = (keys.topics, keys.versions, keys.changes, keys.journal)
-            version = int(await self._write("swap_topic", script_keys, (name, stored, packed), note))
+            version = int(await self._write("swap_topic", script_keys, (name, stored, packed), audit_note))
             if version:  # 0: another process was faster
                 return before, self._cache_written(version, name, packed)
         raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Topic {name} is changed too often at the moment. Retry later.")
@@ -665,7 +675,7 @@ class Topics(TopicCache, NotifiedFollower):
         and its topic is returned if that has the same id.
         """
         if version > self._read_version:
-            self._local_changes[name] = version
+            self._local_changes[name] = version  # `_reload` reads it again, in case a failover loses the write
             return self._put(name, stored)
         written = self._unpack(name, stored)
         newer = self._topics.get(name)

@@ -270,6 +270,8 @@ class Workers:
         """Return the workers that were killed or cannot reach Redis: the time of their last heartbeat, by address.
 
         A worker that was stopped normally is not missing. Neither is one that was replaced, or removed with `forget`.
+
+        While Redis cannot store heartbeats, an old one does not show that its worker is dead.
         """
         keys = self._keys
         live_addresses = {f"{worker.host}:{worker.port}" for worker in self.live()}
@@ -339,7 +341,7 @@ class Workers:
                 self.node_id,
             )
         if any(worker.node_id != self.node_id for worker in self._live.workers):
-            self._on_gone()
+            self._on_gone()  # another worker may have left just before, with batches still on their way to Redis
         self.changed()  # `run` must now send heartbeats
         await self.refresh()
         return self.node_id
@@ -348,7 +350,7 @@ class Workers:
         """Leave the live workers, and notify the others."""
         own_worker = self._own_worker
         self._own_worker = None
-        if own_worker is None or self._replaced:
+        if own_worker is None or self._replaced:  # then the registration at this address is not this process's
             return
         keys = self._keys
         await self._storage.run(
@@ -398,7 +400,7 @@ class Workers:
         if removed:
             log.warning(reason, own_worker.node_id)
             self.on_removed()
-            self._rank = 0
+            self._rank = 0  # so `register` ranks it as the newest worker
         # Registering again also publishes changed features, such as the end of a new certificate.
         if removed or (own_worker.features != self._features() and not self._replaced):
             await self.register(
@@ -416,6 +418,7 @@ class Workers:
         await repeat_after("The refresh of the workers", self._poll, self._wait_for_poll)
 
     async def _wait_for_poll(self) -> None:
+        """Wait for a notification, or for the next heartbeat or poll. An idle app waits only for a notification."""
         while True:
             interval_ms = self.heartbeat_ms if self._own_worker else self._settings.metadata_refresh_ms
             await wait_for_event(self._changed, interval_ms / 1000)
@@ -424,6 +427,7 @@ class Workers:
                 return
 
     async def _poll(self) -> None:
+        """Refresh within `worker_timeout_ms`. If that fails, keep the known workers, unless this one is cut off."""
         try:
             async with asyncio.timeout(self._settings.worker_timeout_ms / 1000):
                 await self.refresh()
@@ -543,7 +547,11 @@ class Workers:
             self._set_live(live_by_id.values())
 
     def _set_live(self, workers: Iterable[Worker]) -> None:
-        """Replace the live workers, and remember which have left. In a worker, call `on_gone` if one may have left."""
+        """Replace the live workers, and remember which have left. In a worker, call `on_gone` if one may have left.
+
+        `_gone_since_s` lets `list_for_clients` report a departed worker a little longer. `on_gone` matters because
+        its last batches may still reach Redis, after later ones that its producers send to this worker.
+        """
         before = self._live
         self._live = Rendezvous(workers)
         self._led_cache = {}

@@ -107,6 +107,7 @@ class Activity:
         keys = GroupKeys(self._prefix, queue)
         if any(reports.values()):
             self._require_memory(keys.head)
+        # The script stores nothing for a group that does not exist, except the record of `queue empty`.
         needs_group = part != "emptied"  # a queue can be emptied before its first process has started
         args: list[int | str | bytes] = [*LIMITS[part], int(needs_group), 0]  # 0: the names have no owners
         for name, report in reports.items():
@@ -120,11 +121,14 @@ class Activity:
         """
         keys = MetaKeys(self._prefix)
         if len(report) > SMALL_BYTES:
-            if self._storage.idleness.is_idle and self._pressure.is_memory_short:  # that may be long over
+            # An idle process does not poll the memory, so the shortage that it knows of may be long over.
+            if self._storage.idleness.is_idle and self._pressure.is_memory_short:
                 await self._pressure.check()
             self._require_memory(keys.cluster)
         field = _format_field(owner, name)
-        args = (*CLUSTER_LIMITS[part], 0, 1, field, report)  # it needs no group, and the names have owners
+        needs_group = 0
+        has_owners = 1  # if there are too many reports, the owner with the most loses one
+        args = (*CLUSTER_LIMITS[part], needs_group, has_owners, field, report)
         await self._storage.run(script("store_activity"), (keys.cluster, *keys.activity(part)), args)
 
     def _require_memory(self, key: bytes) -> None:
@@ -156,6 +160,10 @@ class Activity:
     async def _read(
         self, subject: str, keys: Sequence[bytes], part: StoredPart | ClusterPart, names: Sequence[str] | None
     ) -> dict[str, Report]:
+        """Return the stored reports with these names, or with None all of them, the newest first.
+
+        After about `READ_BYTES_MAX`, the rest is left out with a warning, which begins with `subject`.
+        """
         reports_key, times_key = keys
         if names is None:
             oldest_first = await self._storage.call(reports_key, "ZRANGE", times_key, 0, -1)

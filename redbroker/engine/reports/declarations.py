@@ -78,7 +78,10 @@ def compute_hash(data: bytes) -> str:
 
 
 def build_manifest(service: str, entries: Sequence[Entry]) -> Manifest:
-    """Return a manifest with its version. Topics and groups that exceed `MANIFEST_BYTES_MAX` are left out whole."""
+    """Return the list of the types that a service sends and reads, with a hash of it as its version.
+
+    If the entries of one topic and group do not fit into `MANIFEST_BYTES_MAX`, all of them are left out.
+    """
     parts: dict[tuple[str, str], list[Entry]] = {}
     for entry in sorted(entries):
         parts.setdefault((entry.topic, entry.group), []).append(entry)
@@ -110,6 +113,7 @@ def decode_manifest(text: bytes) -> Manifest | None:
 
 
 def _decode_entry(row: Any) -> Entry | None:
+    """Return an entry of a manifest, or None if it is malformed. One that reads has a group, and no other has."""
     match row:
         case ["send" | "read" as role, topic, group, name, shape, reason, field, list(tags), bool(is_queue), how, *_]:
             has_strings = all(isinstance(text, str) for text in (topic, group, name, shape, reason, field, how, *tags))
@@ -128,10 +132,12 @@ def _parse_json(text: bytes) -> Any:
 async def store_declarations(
     activity: Activity, manifest: Manifest, sent_topics: Sequence[str], shapes: Sequence[bytes], owner: str = ""
 ) -> list[str]:
-    """Store a manifest, the topics that its process has sent to, and shapes. Return the hashes of missing shapes.
+    """Store which types an app sends and reads (`manifest`), and the topics that it has really sent to.
 
-    `owner` is the user of the Kafka port, if it came that way. Shapes that the manifest does not name are ignored.
-    Raises KafkaError, also if something exceeds its limit.
+    The manifest names the structure of each type, its shape, only by a hash. Return the hashes whose shapes are not
+    stored yet, so that the caller passes those in a later call. Shapes that the manifest does not name are ignored.
+
+    `owner` is the user of the Kafka port, if it came that way. Raises KafkaError, also if something exceeds its limit.
     """
     text = encode_manifest(manifest)
     has_too_many = len(shapes) > SHAPES_AT_ONCE or len(sent_topics) > SENT_TOPICS_MAX

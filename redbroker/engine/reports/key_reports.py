@@ -70,7 +70,11 @@ def format_key(key: bytes | None) -> str | None:
 
 
 def encode_key_report(report: KeyReport) -> bytes:
-    """Return the report of a member. Without keys it is empty, which deletes the previous one."""
+    """Return the JSON in which a member reports its record keys that wait after a failure, up to the size limits.
+
+    Without keys it is empty, which deletes the previous report. The final True shows commands of 0.12.0 that the member
+    follows the requests of operators.
+    """
     rows = []
     nbytes = 0
     for key in report.oldest[:KEYS_MAX]:
@@ -96,6 +100,7 @@ def decode_key_report(report: bytes) -> KeyReport | None:
 
 
 def _decode_key(row: object) -> ReportedKey | None:
+    """Return a waiting key from its row, or None if that is malformed. An invalid `due_ms` only becomes None."""
     match row:
         case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), _, *_]:
             if 0 <= since_ms <= TIME_MS_MAX:

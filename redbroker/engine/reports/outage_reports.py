@@ -73,12 +73,16 @@ def decode_report(report: bytes) -> list[ReportedOutage]:
 
 
 async def load_outages(activity: Activity, group: str, members: Sequence[str]) -> dict[str, list[ReportedOutage]]:
-    """Load the outages that these members of a group wait for now, by member id. Raises KafkaError."""
+    """Load the outages that these members of a group wait for now, by member id. Raises KafkaError.
+
+    An outage is a failure of something that a handler needs, such as its database. If a former member reported it for
+    the same function shortly before, it keeps that beginning, so that a restart does not reset its age.
+    """
     reports = await load_fresh_reports(activity, group, members)
     outages_by_member = {member_id: decode_report(report) for member_id, report in reports.items()}
     if not outages_by_member:
         return {}
-    # A member that has left in an outage has not deleted its report. Reports of keys are no lists of outages.
+    # A member that has left in an outage has not deleted its report. Names with a space belong to other reports.
     stored_reports = await activity.read(group, "outages")
     left_reports = [report for name, report in stored_reports.items() if name not in members and " " not in name]
     for left in sorted(left_reports, key=lambda report: -report.time_ms):

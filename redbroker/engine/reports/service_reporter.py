@@ -61,7 +61,10 @@ class ReportSchedule:
         self._stored_s = -math.inf
 
     def measure(self, counters: Counters, now_s: float) -> ServiceReport:
-        """Note the counters, and return a report with the rates of the last `RATE_WINDOW_S`."""
+        """Note the counters, and return a report with the rates of the last `RATE_WINDOW_S`.
+
+        The counters are totals of records. One that has decreased has begun at 0 again, so all of it is new.
+        """
         new_records = Counter[Flow]()
         for flow, total in counters.records.items():
             previous_total = self._totals.get(flow, 0)
@@ -88,18 +91,23 @@ class ReportSchedule:
         )
 
     def is_due(self, report: ServiceReport, now_s: float) -> bool:
-        """Return whether a report differs enough from the stored one, or that one must be refreshed."""
+        """Return whether a report differs enough from the stored one, or that one must be refreshed.
+
+        Operators take a process without a recent report for dead, so it is refreshed even without news: less often if
+        nothing flows or fails, and more often in the first seconds of an app's run.
+        """
         stored = self._stored
-        is_quiet = not (any(report.rates.values()) or any(_describe_outbox(report.outbox) or ()))
+        has_outbox_problem = any(_describe_outbox(report.outbox) or ())
+        is_quiet = not (any(report.rates.values()) or has_outbox_problem)
         refresh_s = QUIET_REFRESH_S if is_quiet and not (report.troubles or report.failures) else REFRESH_S
-        refresh_s -= LOOK_S / 2  # a look can be a little early
+        refresh_s -= LOOK_S / 2  # this is called every `LOOK_S`, and a call can be a little early
         if stored is not None and stored.run is not None:  # so the end of a short run is known more exactly
             refresh_s = min(refresh_s, stored.run.age_s)
         if stored is None or now_s - self._stored_s >= refresh_s or report.rates.keys() != stored.rates.keys():
             return True
         if _describe_outbox(report.outbox) != _describe_outbox(stored.outbox):
             return True
-        if _identify_news(report) != _identify_news(stored) or report.version != stored.version:
+        if _identify_problems(report) != _identify_problems(stored) or report.version != stored.version:
             return True
         return not all(
             math.isclose(rate, stored.rates[flow], rel_tol=RATE_TOLERANCE) for flow, rate in report.rates.items()
@@ -116,7 +124,7 @@ def find_longest_silence_s(run: Run) -> float:
     return min(run.age_s + LOOK_S, QUIET_REFRESH_S)
 
 
-def _identify_news(report: ServiceReport) -> set[Hashable]:
+def _identify_problems(report: ServiceReport) -> set[Hashable]:
     """Return the troubles, and the functions in which most work fails. Their numbers can wait for the next refresh."""
     troubles = {(trouble.owner, trouble.cause, trouble.state, trouble.function) for trouble in report.troubles}
     functions = {(share.group, share.function) for share in report.failures if share.most_s >= LASTING_S}
@@ -165,7 +173,10 @@ class ServiceReporter:
                     await self._report_if_due()
 
     async def stop(self) -> None:
-        """End the reports. Report the stop of a `Run`, and of any other process whose last report was stored."""
+        """End the regular reports, and store a last one which says that this process has stopped, not crashed.
+
+        That is needed if operators can see an earlier report, and always for an app with work (`counters.run`).
+        """
         await cancel_and_wait(self._task)
         counters = None if self._task is None else self.read_counters()
         if counters is None or not (counters.run or self._is_on_map):
@@ -191,6 +202,7 @@ class ServiceReporter:
             await self._store(self._id, report._replace(troubles=report.troubles[:1], failures=()))
 
     async def _report_if_due(self) -> None:
+        """Store a report for the map of services if it has news or needs a refresh. The next call retries."""
         counters = self.read_counters()
         if counters is None:
             return
@@ -198,7 +210,7 @@ class ServiceReporter:
         report = self._build_report(counters, now_s)
         if not self._schedule.is_due(report, now_s):
             return
-        self._is_on_map = True  # also if `stop` cancels the call
+        self._is_on_map = True  # so `stop` reports the end, also if it cancels the call
         try:
             await self._store_what_fits(report)
         except KafkaError as error:

@@ -170,6 +170,7 @@ def encode_report(report: ServiceReport) -> bytes:
 
 
 def _encode_troubles(troubles: tuple[Trouble, ...]) -> list[tuple[object, ...]]:
+    """Return the ongoing problems of a process as rows for JSON, the worst first. Those over the limits are cut."""
     worst_first = sorted(troubles, key=lambda trouble: get_args(State).index(trouble.state))
     rows: list[tuple[object, ...]] = []
     for trouble in worst_first[:TROUBLES_MAX]:
@@ -181,6 +182,7 @@ def _encode_troubles(troubles: tuple[Trouble, ...]) -> list[tuple[object, ...]]:
 
 
 def _encode_failures(shares: tuple[FailureShare, ...]) -> list[tuple[object, ...]]:
+    """Return the failure counts of functions as rows for JSON, the highest first. Those over the limits are cut."""
     worst = sorted(shares, key=lambda share: -share.failed)[:SHARES_MAX]
     shortened = [share._replace(function=_shorten(share.function), error=_shorten(share.error)) for share in worst]
     rows: list[tuple[object, ...]] = list(map(tuple, shortened))
@@ -226,6 +228,7 @@ def decode_report(text: bytes) -> ServiceReport | None:
 
 
 def _decode_rates(writes: list[Any], reads: list[Any]) -> dict[Flow, float]:
+    """Return the records per second of each topic that is written, or read by a group. Malformed rows are skipped."""
     rates = {}
     for row in writes[:FLOWS_MAX]:
         match row:
@@ -259,6 +262,7 @@ def _decode_troubles(rows: Any) -> tuple[Trouble, ...]:
 
 
 def _decode_trouble(row: Any) -> Trouble | None:
+    """Return one ongoing problem from a row of `_encode_troubles`, or None if the row is malformed."""
     match row:
         case [
             str(group),
@@ -292,6 +296,7 @@ def _decode_trouble(row: Any) -> Trouble | None:
 
 
 def _decode_failures(rows: Any) -> tuple[FailureShare, ...]:
+    """Return the failure counts of functions from the rows of `_encode_failures`. Malformed rows are skipped."""
     if not isinstance(rows, list):
         return ()
     shares = []
@@ -313,7 +318,8 @@ async def store_report(activity: Activity, report_id: str, report: ServiceReport
     text = encode_report(report)
     await activity.store_cluster_report("processes", owner, report_id, text)
     if report.can_leave_work:
-        # The processes of a service share one copy, unless they have other work.
+        # Keep it a second time, for longer, to show whose work waits when no process runs any more. The processes of a
+        # service share this entry, unless they have other groups or differ in having an outbox.
         work = (report.service, sorted(report.groups), report.outbox is not None)
         name = hashlib.sha256(repr(work).encode()).hexdigest()[:24]
         await activity.store_cluster_report("services", owner, name, text)
