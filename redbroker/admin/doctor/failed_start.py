@@ -56,7 +56,10 @@ def _describe_failure(failure: KafkaError) -> Problem:
 
 
 def find_connection_problems(settings: Settings, failure: KafkaError) -> list[Problem]:
-    """Return the problem of a Redis that is down, full or loading. Other failures, as of the login, are none."""
+    """Return the problem of a Redis that is down, full or loading. Other failures, as of the login, are none.
+
+    It is for a `failure` to connect at all. `rejects` is Redis's reason, or empty if Redis seems to be down.
+    """
     rejects = find_connection_rejection(failure.message) or ""  # by the words of Redis, which the message quotes
     if failure.kind not in WITHOUT_CONNECTION and rejects != "loading":
         return []

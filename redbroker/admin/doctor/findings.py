@@ -96,7 +96,7 @@ async def examine(
                 facts["bucket"] = bucket_url
             findings += tier_findings
             survey = await _begin_survey(engine)
-            if finds_problems:  # first, because its lags need a survey that has read no log
+            if finds_problems:  # first, because reading the lags needs a survey that has cached no log yet
                 facts["problems"] = await load_problems(engine, extensions, survey)
                 await name_largest_parts(engine, extensions, facts["problems"])
             findings = await _check_losses(facts, engine, survey) + findings
@@ -167,7 +167,7 @@ async def _check_cluster(engine: Engine, settings: Settings) -> list[Finding]:
 
 
 async def _begin_survey(engine: Engine) -> LogSurvey:
-    """Return the survey that the checks of lost records, lags and dead letters share."""
+    """Return the survey, a cache of the states of logs, that the checks of losses, lags and dead letters share."""
     survey = LogSurvey(engine.log, engine.status)
     with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
         async with asyncio.timeout(CHECK_S):
@@ -218,6 +218,7 @@ def is_about(finding: Finding, problem: Problem) -> bool:
     kind = problem["kind"]
     if finding.kind == "failed_start":  # it quotes the error of the start, and the problem may do so, too
         return finding.sentence.rstrip(".") in problem["effect"]
+    # A problem without a name is about the whole cluster, so it fits a finding of any server.
     if problem["name"] not in ("", finding.server):
         return False
     if kind == "redis_rejects_writes" and finding.problem_kind == "memory_high":

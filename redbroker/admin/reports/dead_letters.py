@@ -122,6 +122,8 @@ async def load_open_dead_letters(
     """Return the open dead letters in the topics that the reader may read, by topic and group. Raises KafkaError.
 
     Beyond what `survey` has read, an empty topic costs nothing, and an ordinary one a command every `ORDINARY_S`.
+
+    An ordinary topic is one whose newest record was no dead letter. Open means neither resent nor dismissed.
     """
     survey = survey or LogSurvey(engine.log, engine.status)
     await engine.topics.reload()
@@ -134,10 +136,10 @@ async def load_open_dead_letters(
         now_s = time.monotonic()
         memory.scans = {topic: scans for topic, scans in memory.scans.items() if topic in all_topics}
         memory.ordinary = {topic: seen for topic, seen in memory.ordinary.items() if topic in all_topics}
-        resting_topics = {topic for topic, seen in memory.ordinary.items() if seen.next_look_s > now_s}
+        recently_ordinary = {topic for topic, seen in memory.ordinary.items() if seen.next_look_s > now_s}
         candidates = [
             topic
-            for topic in all_topics - resting_topics
+            for topic in all_topics - recently_ordinary
             if topic.name not in skipped_topics
             and request.allows(Permission.READ_TOPIC, topic.name)
             and not has_jobs(engine.topics, topic.name)
@@ -181,7 +183,11 @@ def find_earliest(times_ms: Iterable[int | None]) -> int | None:
 
 
 async def _load_topic_rows(engine: Engine, topic: Topic, survey: LogSurvey, memory: _Memory) -> list[DeadLetterRow]:
-    """Return the rows of one topic, and note in `memory` what was read. An ordinary topic has no rows."""
+    """Return the open dead letters of one topic by group. A topic that is no dead-letter topic has no rows.
+
+    `memory` keeps what was read, so that the next report reads only new records. Those beyond the limits of one report
+    are counted without a group.
+    """
     logs = await _load_logs(engine, topic, survey)
     filled_logs = [log for log in logs if log.end > log.start]
     if not filled_logs:
@@ -191,13 +197,14 @@ async def _load_topic_rows(engine: Engine, topic: Topic, survey: LogSurvey, memo
         queue = topic.name.removesuffix(".dlq")
         jobs = [await _count_dead_jobs(engine, queue, topic, log) for log in filled_logs]
         return _build_rows(topic, logs, jobs, is_partial=False)
-    if topic not in memory.scans and not await _examine_topic(engine, topic, filled_logs, memory):
+    if topic not in memory.scans and not await _detect_dead_letter_topic(engine, topic, filled_logs, memory):
         return []
     scans = memory.scans.setdefault(topic, {})
     letters: list[_Letters] = []
     unread_count = 0
     for log in logs:
-        if log.partition not in scans or scans[log.partition].next_offset > log.end:  # Redis has lost records
+        # Begin at the start of a partition that is new to us, or whose log is shorter now: Redis has lost records.
+        if log.partition not in scans or scans[log.partition].next_offset > log.end:
             scans[log.partition] = _Scan()
         if log.end > log.start:
             unread_count += await _update_scan(engine, topic, log, scans[log.partition])
@@ -284,7 +291,7 @@ async def _follow_renames(engine: Engine, all_letters: Sequence[_Letters]) -> li
     return [letters._replace(failure=renamed.get(letters.failure)) for letters in all_letters]
 
 
-async def _examine_topic(engine: Engine, topic: Topic, logs: Sequence[_Log], memory: _Memory) -> bool:
+async def _detect_dead_letter_topic(engine: Engine, topic: Topic, logs: Sequence[_Log], memory: _Memory) -> bool:
     """Return whether the newest of these logs ends with a dead letter. If not, note when to look again."""
     ends = [log.end for log in logs]
     seen = memory.ordinary.get(topic)
@@ -292,17 +299,22 @@ async def _examine_topic(engine: Engine, topic: Topic, logs: Sequence[_Log], mem
         newest = max(logs, key=lambda log: log.newest_ms)
         partition = engine.log.partitions.get(topic, newest.partition)
         record = await load_newest_record(engine.storage, engine.log, partition, range(newest.start, newest.end))
-        if record is None:  # the bucket may respond next time
+        if record is None:  # without `ends`, the next look reads again: the bucket may respond then
             ends = []
         elif parse_failure(topic, record):
             return True
+    # A topic that is named like a dead-letter topic is checked in each report, unless its record was unreadable.
     rest_s = 0.0 if ends and USUAL_DEAD_LETTER_TOPIC.search(topic.name) else ORDINARY_S
     memory.ordinary[topic] = _Ordinary(ends, time.monotonic() + rest_s)
     return False
 
 
 async def _update_scan(engine: Engine, topic: Topic, log: _Log, scan: _Scan) -> int:
-    """Remove the records that are no longer open from a scan, and add new ones. Return how many open ones it lacks."""
+    """Remove the records that are no longer open from a scan, and add new ones. Return how many open ones it lacks.
+
+    A scan has the open (neither resent nor dismissed) records before its `next_offset`. Reading has limits, so later
+    ones may only be counted.
+    """
     if scan.next_offset >= log.end and not scan.letters_by_offset:
         return 0
     partition = log.partition

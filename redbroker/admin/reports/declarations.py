@@ -108,7 +108,11 @@ def explain_undeclared(row: UndeclaredRow) -> str:
 
 
 async def load_declarations(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> DeclarationsReport:
-    """Build the report for the option `topics`: names with commas between them. Raises KafkaError."""
+    """Build the report for the option `topics`: names with commas between them. Raises KafkaError.
+
+    It lists the event types of those versions of services that run, or else have run last. A `Use` with an empty group
+    is one of a sender.
+    """
     all_facts = await load_service_facts(engine, extensions)
     facts = all_facts.select(request.sees_topic, request.sees_group)
     topics = sorted(facts.topics.intersection(request.options.get("topics", "").split(",")))
@@ -156,10 +160,15 @@ class Versions:
             self._declared.append(Version(stored.manifest.service, seen_ms, is_running, stored))
 
     def list_readers(self, topic: str, name: str, created_ms: int) -> list[Version]:
-        """Return the versions that count for a group. It is empty if the group does not read the topic."""
+        """Return the versions of services that read a topic in the group `name`: those that run, or else the last.
+
+        It is empty if the group does not read the topic. A reader whose types are unknown is a version with a `reason`.
+        `created_ms` is when the topic was created.
+        """
         group = self._facts.groups[name]
         members = [member for member in group.members if topic in member.topics]
         is_queue = name == topic and name in self._facts.queues
+        # If the group shows no sign of reading the topic, only running code that declares it counts.
         if not (members or is_queue or topic in group.lags or topic in group.last_services):
             return [version for version in self._declared if version.is_running and version.list_entries(topic, name)]
         versions = [version for version in self._declared if version.list_entries(topic, name)]
@@ -176,7 +185,10 @@ class Versions:
         return [Version(group.last_services.get(topic, ""), 0, bool(members), reason=NEVER_DECLARED_CODE)]
 
     def list_senders(self, topic: str, created_ms: int) -> list[Version]:
-        """Return the versions that count of each service that sends to a topic."""
+        """Return, of each service that sends to a topic, the versions that run, or else the last one.
+
+        What was sent before `created_ms` went to an earlier topic with this name.
+        """
         sends = [send for send in self._sends if send.topic == topic and send.time_ms >= created_ms]
         versions = self._list_undeclared(topic, group="")
         versions += [version for version in self._declared if _is_sender(version, topic, sends)]
@@ -193,6 +205,7 @@ class Versions:
         versions = []
         for version in self._declared:
             if version.stored and version.is_running and version.list_entries(topic, group=""):
+                # It reads the topic, but in no group that the user may see.
                 is_hidden = version.stored.manifest.reads(topic) and version not in readers
                 if not is_hidden and version not in senders:
                     versions.append(version)
@@ -279,6 +292,7 @@ def _iterate_entries(uses: Sequence[Use]) -> Iterator[tuple[Version, SeenManifes
 
 
 async def _load_rows(engine: Engine, uses: Sequence[Use]) -> list[DeclarationRow]:
+    """Return a row for each type that these versions declare for their topics, with its stored shape."""
     keys = {(stored.owner, entry.shape) for _, stored, entry in _iterate_entries(uses) if entry.shape}
     shapes = await load_shapes(engine.activity, keys)
     rows: list[DeclarationRow] = []

@@ -91,6 +91,7 @@ class _DelayedSearch:
         # Records leave at the front, which lowers the ranks of the others. Going backwards, none is skipped for that.
         end_rank = await delayed.count(topic, partition)
         now_ms = await delayed.now_ms(topic) if end_rank else 0
+        # `end_rank` records, in the order of their due times, are left to search. Pages can overlap as ranks shift.
         seen_ids = set()
         count = RECORDS_AT_ONCE
         while end_rank > 0:

@@ -29,7 +29,11 @@ async def store_dismissal(engine: Engine, problem_id: str, problems: Sequence[Pr
 
 
 def is_dismissed(problem: Problem, dismissals: Dismissals) -> bool:
-    """Return whether an operator has accepted this problem as it is now."""
+    """Return whether an operator has accepted this problem as it is now.
+
+    `mark` is the fingerprint of a problem, which changes when more of the same happens. It is None if the problem
+    cannot be dismissed. A dismissal for `ALWAYS` ends only if the problem becomes critical.
+    """
     if problem["mark"] is None:
         return False
     for accepted in dismissals.get(problem["id"], ()):

@@ -36,7 +36,7 @@ async def load_done(engine: Engine, request: ReportRequest) -> list[DoneRow]:
 async def load_done_rows(
     positions: GroupPositions, group: str, commits: Mapping[TopicPartition, Committed]
 ) -> list[DoneRow]:
-    """Return a row for each of these commits of a group that has a note."""
+    """Return a row for each commit after whose offset the group has finished records. `note` encodes which."""
     rows = []
     for key, commit in commits.items():
         position = await positions.load(group, key, commit)

@@ -33,7 +33,10 @@ class Expiring(NamedTuple):
 
 
 async def load_expiring(engine: Engine, group_lag: GroupLag, now_ms: int) -> dict[str, Expiring]:
-    """Return what a group will lose soon, by topic. This reads nothing for partitions in which it keeps up."""
+    """Return, by topic, the unread records of a group that retention will delete soon, by age or by size.
+
+    This reads nothing for partitions in which the group keeps up.
+    """
     late_partitions = []
     for (name, index), lag in group_lag.partitions.items():
         if isinstance(lag, KafkaError) or lag.seconds < WAIT_S_MIN or not _count_wanted(lag):
@@ -69,10 +72,13 @@ def _is_old(topic: Topic, age_s: float) -> bool:
 
 
 async def _check_age(engine: Engine, topic: Topic, index: int, lag: Lag, now_ms: int) -> Expiring | None:
+    """Return a warning if the first record that the group needs has used `USED_SHARE` of retention.ms, else None."""
+    # If the group does not need the first records of its lag, their age does not count.
     age_s = lag.due_s if lag.wanted_from > lag.first_offset else lag.seconds
     if not _is_old(topic, age_s):
         return None
     offset = max(lag.first_offset, lag.wanted_from)
+    # A result of a stream can have an old timestamp, but ages only from its append.
     age_s = min(age_s, (now_ms - await _load_write_time_ms(engine, topic, index, offset)) / 1000)
     if age_s < WAIT_S_MIN or not _is_old(topic, age_s):
         return None
@@ -103,7 +109,10 @@ async def _load_write_time_ms(engine: Engine, topic: Topic, index: int, offset: 
 
 
 async def _check_size(engine: Engine, topic: Topic, index: int, lag: Lag) -> Expiring | None:
-    """Estimate as if all records had one size, and the backlog went on growing as it has since its first record."""
+    """Return a warning if the unread records have `USED_SHARE` of retention.bytes, else None.
+
+    It estimates as if all records had one size, and the backlog went on growing as it has since its first record.
+    """
     if topic.retention_bytes < 0:
         return None
     [status] = await engine.status.load_partitions([(topic, index)])

@@ -53,7 +53,11 @@ class RequestProgress(TypedDict):
 
 
 async def load_requests(engine: Engine, request: ReportRequest) -> list[RequestRow]:
-    """Return the requests that the member in the option `member` may still begin, the oldest first."""
+    """Return the requests that the member in the option `member` may still begin, the oldest first.
+
+    With a request, an operator asks to give up, or to try at once, keys that wait behind a failed record. It applies to
+    those that had failed `age_ms` ago.
+    """
     stored_requests = await engine.activity.read(request.name, "key_requests")
     now_ms = await engine.activity.now_ms(request.name) if stored_requests else 0
     rows = []
@@ -80,7 +84,11 @@ async def load_readiness(engine: Engine, request: ReportRequest) -> Readiness:
 
 
 async def load_progress(engine: Engine, request: ReportRequest) -> RequestProgress:
-    """Return what has become of the request in the option `id`. Raises `UsageError` if there is none."""
+    """Return what has become of the request in the option `id`. Raises `UsageError` if there is none.
+
+    It adds up the answers of the members that the request addresses. A silent member may still answer. A lost one has
+    left before it was done, or has not begun in time.
+    """
     request_id = request.options.get("id", "")
     stored = (await engine.activity.read(request.name, "key_requests", [request_id])).get(request_id)
     if stored is None:
@@ -90,6 +98,7 @@ async def load_progress(engine: Engine, request: ReportRequest) -> RequestProgre
     group = await engine.groups.get(request.name)
     is_too_late = await engine.activity.now_ms(request.name) - stored.time_ms > BEGIN_WITHIN_MS
     names = [member_id + suffix for member_id in member_ids for suffix in (NAME_SUFFIX, ANSWERS_SUFFIX)]
+    # The waiting keys and the answers of each member are stored beside its outages.
     reports = await engine.activity.read(request.name, "outages", names)
     answers = []
     silent_count = 0

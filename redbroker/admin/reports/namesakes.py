@@ -43,7 +43,8 @@ async def load_stream_topics(engine: Engine, request: ReportRequest) -> list[str
         return []
     topics: set[str] = set()
     for member in group.members.values():
-        if member.label is not None and not member.pattern:  # a subscription has a pattern for its retry topics
+        # Only members of the SDK have a label. Of these, only those of streams have no pattern for retry topics.
+        if member.label is not None and not member.pattern:
             topics.update(member.topics)
     return sorted(filter(request.sees_topic, topics))
 

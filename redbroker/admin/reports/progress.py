@@ -183,7 +183,11 @@ async def _load_rows(
 async def _load_consumer_rows(
     engine: Engine, name: str, group: Group, topics: Collection[Topic], request: ReportRequest
 ) -> list[ProgressRow]:
-    """Return a row for each of these topics in which a group has committed, or of which a member has a partition."""
+    """Return a row for each of these topics in which a group has committed, or of which a member has a partition.
+
+    A row has all that shows whether the group is done with a record: its commits, also in retry topics, what it has
+    finished after them (`done`), and the events that it has skipped (`ledgers`).
+    """
     commits = await engine.offsets.fetch(name)
     read_topics = {partition.topic for partition in commits}
     read_topics |= {key.rpartition(":")[0] for key in find_partition_owners(group)}

@@ -32,6 +32,8 @@ async def load_rerun_topics(engine: Engine, request: ReportRequest) -> RerunTopi
 
     The option `attempt` is the number of the retry topic, by default 0. With `gets_offsets`, the group is about to get
     offsets in the topic from a rename, so it need not exist.
+
+    The result has the retry topics that the group may read, or the topic itself for a queue, or else why there is none.
     """
     name = request.name
     topic = request.options.get("topic", "")
@@ -54,6 +56,7 @@ async def load_rerun_topics(engine: Engine, request: ReportRequest) -> RerunTopi
         return _refuse(f"{name} is a stream application, which reads no retry topics")
     if group is None:
         return _refuse(f"there is no group {name}. If its service is new, start it first")
+    # A group without a protocol type has not had a member yet.
     advice = "" if group.protocol_type else ". If its service is new, start it first"
     no_subscription = _refuse(f"the group {name} reads no retry topics: only handlers of `subscribe` do{advice}")
     if not isinstance(group, ConsumerGroup) and not await _is_unused_new_name(engine, name, group):
@@ -128,7 +131,8 @@ def _filter_readable(
     read = Permission.READ_TOPIC
     names = [source, *topics]
     allowed = {name for name in names if rules.allows(principal, host, read.operation, read.resource_type, name)}
-    # A command does not know the super users of the workers. But only they read a topic without an ACL for it.
+    # A super user may read all. A command does not know those of the workers, but a login that reads `source` without
+    # an ACL for it must be one.
     if source not in allowed or principal in engine.settings.super_users:
         return topics
     return [name for name in topics if name in allowed]

@@ -234,9 +234,11 @@ async def _load_group(
     if group.members:
         session_ends_ms = await _load_session_ends(engine, name)
         for member in group.members.values():
+            # No process stands behind a placeholder of a rename, or a static member that has left for a while.
             if is_placeholder(member.id) or (isinstance(member, Member) and member.is_away):
                 continue
             described = _describe_member(name, group, member, read_topics=list(lags))
+            # A worker reports for a Kafka client, and names no process.
             has_report = (described.service, described.process if described.kind == "sdk" else "") in running
             if _is_alive(session_ends_ms.get(member.id.encode()), now_ms, has_report=has_report):
                 members.append(described)
@@ -269,6 +271,7 @@ async def _is_abandoned(engine: Engine, name: str, group: Group) -> bool:
         sessions = [session for member_id, session in group.build_sessions().items() if not is_placeholder(member_id)]
         return not all(session.may_expire_after_stop for session in sessions)
     key = GroupKeys(engine.settings.key_prefix, name).head
+    # The times are equal if the group became empty by the expiry of a session.
     abandoned_ms, empty_since_ms = await engine.storage.call(key, "HMGET", key, "abandoned", "since")
     return abandoned_ms is not None and abandoned_ms == empty_since_ms
 
@@ -291,6 +294,7 @@ def _is_alive(session_end_ms: float | None, now_ms: int, *, has_report: bool) ->
 
 
 def _describe_member(name: str, group: Group, member: Any, read_topics: Sequence[str]) -> LivingMember:
+    """Return a member with its service: from its label if it is of the SDK, and else from its client id."""
     if isinstance(group, AssignedGroup):
         topics = frozenset(group.subscribed_names(member))
     else:

@@ -41,7 +41,11 @@ class Reported(NamedTuple):
 def find_links(
     facts: ServiceFacts, owner_topics: Mapping[str, str], dead_letters: Sequence[DeadLetterRow]
 ) -> list[LinkRow]:
-    """Return the links of all services that are known, sorted. `owner_topics` has the topics that are folded."""
+    """Return the links of all services that are known, sorted. `owner_topics` has the topics that are folded.
+
+    A link says that a service writes a topic, or reads it with a group. A folded topic, such as a retry topic, counts
+    as a part of its main topic, to which `owner_topics` maps it.
+    """
     reported = _collect_reports(facts, owner_topics)
     links = [_build_link(key, rate) for key, rate in reported.rates.items() if not key.group]
     letters_by_group = defaultdict[str | None, list["DeadLetterRow"]](list)
@@ -61,6 +65,10 @@ def find_links(
 
 
 def _collect_reports(facts: ServiceFacts, owner_topics: Mapping[str, str]) -> Reported:
+    """Add up the rates that running processes report, and find each group's last service and dead-letter topic.
+
+    The reports come newest first. `owner_topics` maps retry topics and the like to their main topic.
+    """
     reported = Reported(rates={}, last_readers={}, dead_letter_topics={})
     reports = facts.list_reports()
     running_services = {seen.report.service for seen in reports if facts.is_running(seen)}
@@ -86,7 +94,10 @@ def _collect_reports(facts: ServiceFacts, owner_topics: Mapping[str, str]) -> Re
 def _find_reading_links(
     name: str, group: GroupFacts, owner_topics: Mapping[str, str], reported: Reported
 ) -> Iterator[LinkRow]:
-    """Yield a link for each topic of a group, and each service that reads it. Without members, that is the last one."""
+    """Yield a link for each topic of a group, and each service that reads it. Without members, that is the last one.
+
+    A link includes its `parts`: the topic, and those that `owner_topics` folds into it, such as retry topics.
+    """
     parts_by_topic = defaultdict[str, list[str]](list)
     for topic in group.lags:
         parts_by_topic[owner_topics.get(topic, topic)].append(topic)
@@ -100,6 +111,7 @@ def _find_reading_links(
         due = sum(map(get_due, lag_rows))
         if not member_ids_by_service:
             is_left = any(row["not_due"] == "left" for row in lag_rows)
+            # The group runs, but no longer reads this topic, and nothing waits for it there.
             if group.members and not due and (is_left or not lag):
                 continue
             last_service = group.last_services.get(topic) or reported.last_readers.get((name, topic)) or name
@@ -108,12 +120,14 @@ def _find_reading_links(
         for service, member_ids in member_ids_by_service.items():
             key = LinkKey(service, topic, name)
             rate = reported.rates.get(key)
-            if not member_ids and (group.epoch or rate is None):  # the rate of a member that has left is past
+            # The rate of a member that has left is past. But a reader with `assign()` (epoch 0) is never a member.
+            if not member_ids and (group.epoch or rate is None):
                 rate = 0.0
             link = _build_link(key, rate)
             link["members"] = len(member_ids)
             link["is_paused"] = group.is_paused
             link["outage"] = next((row for row in group.outages if not member_ids.isdisjoint(row["members"])), None)
+            # Waiting keys that no member reports now are shown once: with the first service.
             key_owners = {*member_ids, NO_MEMBER} if service == min(member_ids_by_service) else member_ids
             key_reports = [report for member_id, report in group.key_reports.items() if member_id in key_owners]
             link["waiting_keys"] = summarize_keys(key_reports, parts)

@@ -19,6 +19,8 @@ def find_owner_topics(facts: ServiceFacts, dead_letters: Sequence[DeadLetterRow]
     """Return for each retry, priority, internal and dead-letter topic the topic that it is folded into.
 
     A dead-letter topic that a group reads is not folded, because that is a step of its own.
+
+    Folded means that the map of services shows it as a part of that topic. The first pair for a topic wins.
     """
     readers = [Reader(name, topic) for name, group in sorted(facts.groups.items()) for topic in group.lags]
     retry_topics = {topic: reader.topic for topic, reader in find_retry_topics(facts.topics, readers).items()}

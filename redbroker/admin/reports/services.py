@@ -62,6 +62,7 @@ def build_service_map(
 
     `dead_letters` is None if they could not be read.
     """
+    # If processes cannot report that they run, all services would seem to have stopped.
     if storage is not None and storage.stops_reports:
         facts = NO_FACTS
     facts = facts.select(request.sees_topic, request.sees_group)
@@ -156,9 +157,10 @@ def _build_outbox_rows(facts: ServiceFacts, reports: Sequence[SeenReport]) -> li
             continue
         has_relay = facts.is_running(seen)
         report_age_s = max(0, facts.now_ms - seen.time_ms) / 1000
+        # Rows that had failed or waited long are assumed to wait still, so they have aged since the report.
         if outbox.is_stuck:
             outbox = outbox._replace(oldest_s=outbox.oldest_s + report_age_s)
-        elif not has_relay:  # these rows were on their way
+        elif not has_relay:  # the process has ended, and has probably sent these rows before
             outbox = outbox._replace(waiting=0, oldest_s=0.0)
         row: OutboxRow = {
             "name": OUTBOX_TABLE,
@@ -183,6 +185,7 @@ def _build_outbox_rows(facts: ServiceFacts, reports: Sequence[SeenReport]) -> li
 def _build_topic_rows(
     facts: ServiceFacts, owner_topics: dict[str, str], links: Sequence[LinkRow], dead_letters: Sequence[DeadLetterRow]
 ) -> list[TopicRow]:
+    """Return a row for each main topic. It includes the topics that `owner_topics` folds into it."""
     rows: dict[str, TopicRow] = {}
     for name in sorted(facts.topics - owner_topics.keys()):
         kind: Literal["topic", "queue"] = "queue" if name in facts.queues else "topic"

@@ -60,7 +60,11 @@ class Skips(NamedTuple):
 
 
 async def load_skips(engine: Engine, group_lag: GroupLag) -> list[Skips]:
-    """Return what the commits of a group say that it has left out. Only unexpected events need requests."""
+    """Return what the commits of a group say that it has left out. Only unexpected events need requests.
+
+    A commit has a ledger of the records that were dropped, and of the events that had no handler. These are unexpected
+    if the service does not declare their type. For them, the time of the first and the log start are loaded.
+    """
     lags = {key: lag for key, lag in group_lag.partitions.items() if not isinstance(lag, KafkaError)}
     all_skips = []
     pending = []
@@ -112,9 +116,12 @@ def build_ledger_rows(commits: Mapping[TopicPartition, Committed], request: Repo
 
 
 async def count_skipped(engine: Engine, request: ReportRequest) -> list[SkippedRow]:
-    """Return a row for each topic and type that the requested group has skipped. Unexpected types come first."""
+    """Return a row for each topic and type that the requested group has skipped. Unexpected types come first.
+
+    The ledger in each commit lists them by type. Its `overflow` counts those for whose types it had no room.
+    """
     commits = await engine.offsets.fetch(request.name)
-    # What a former name has as a copy is shown under the new name.
+    # After a rename, the old name has copies of the new one's commits. Their skips are shown under the new name.
     ledgers = {key: ledger for key, ledger in read_ledgers(commits).items() if not is_copied(commits[key])}
     topics = engine.topics.all()
     partitions = [key for key in ledgers if key.topic in topics and request.sees_topic(key.topic)]

@@ -45,6 +45,7 @@ def _hide_key_errors(report: KeyReport, request: ReportRequest) -> KeyReport:
 
 
 def _select_trouble(trouble: Trouble, report: ServiceReport, request: ReportRequest) -> Trouble | None:
+    """Return a trouble without the texts that the reader may not know; None if its group or topic is hidden."""
     group, topic, _ = trouble.owner
     if (group and not request.sees_group(group)) or (topic and not request.sees_topic(topic)):
         return None

@@ -114,12 +114,13 @@ def _remove_keys(report: KeyReport, removed_keys: list[ReportedKey]) -> KeyRepor
 async def load_lasting_reports(
     engine: Engine, name: str, group_lag: GroupLag, member_ids: Container[str]
 ) -> dict[str, KeyReport]:
-    """Return the reports of these members, completed by what earlier ones have reported. Raises KafkaError.
+    """Return the waiting keys that these members report, completed from older reports. Raises KafkaError.
 
     A key that needed a fix waits until the group has finished its record, so a restart neither ends nor renews it.
     """
     if group_lag.group is None or group_lag.group.type != "consumer":
         return {}
+    # The reports about keys are stored beside those about outages, and their names end with `NAME_SUFFIX`.
     stored_reports = await engine.activity.read(name, "outages")
     now_ms = await engine.activity.now_ms(name) if stored_reports else 0
     reports = {}
@@ -136,6 +137,7 @@ async def load_lasting_reports(
             earlier_reports.append(report)
         lasting_keys += [key for key in report.oldest if key.needs_fix(stored.time_ms) and _is_open(key, group_lag)]
     reports = _drop_moved_keys(reports)
+    # Where no member reports keys now, the group may have finished a failed record without committing it.
     reported_partitions = {(key.topic, key.partition) for report in reports.values() for key in report.oldest}
     for topic, partition in {(key.topic, key.partition) for key in lasting_keys} - reported_partitions:
         lasting_keys = await _drop_done_keys(engine, name, group_lag, TopicPartition(topic, partition), lasting_keys)
@@ -164,7 +166,11 @@ def _is_open(key: ReportedKey, group_lag: GroupLag) -> bool:
 def _add_lasting_keys(
     reports: Mapping[str, KeyReport], lasting_keys: list[ReportedKey], earlier_reports: list[KeyReport]
 ) -> dict[str, KeyReport]:
-    """Return the reports with the first failure of each record, and with the keys of `NO_MEMBER`."""
+    """Return the current reports, completed by `lasting_keys`: unfinished keys from all reports, also old ones.
+
+    Each key gets the time of its first failure. Those in partitions that no member reports now are listed under
+    `NO_MEMBER`.
+    """
     first_failures = {key.position: key for key in sorted(lasting_keys, key=lambda key: -key.since_ms)}
     completed = {}
     for member_id, report in reports.items():
@@ -182,7 +188,10 @@ def _add_lasting_keys(
 
 
 def _count_unowned_keys(keys: list[ReportedKey], earlier_reports: list[KeyReport]) -> int:
-    """Return the number of these keys, and of those that their reports did not list. The newest report comes first."""
+    """Return the number of these keys, and of those that their reports did not list. The newest report comes first.
+
+    A report lists only its oldest keys, and counts the rest. That rest is added for only one report of each partition.
+    """
     positions = {key.position for key in keys}
     counted_partitions = set[tuple[str, int]]()
     count = len(keys)

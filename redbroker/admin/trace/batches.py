@@ -37,6 +37,9 @@ def iter_candidates(stored: StoredBatch, matcher: Matcher, bytes_max: int) -> It
     """Yield the records of a batch that may match, in the order of their offsets.
 
     Raises KafkaError if the batch is damaged, or decompresses to more than `bytes_max`.
+
+    These are the records whose bytes contain one of the matcher's needles. With many hits, it is faster to decode and
+    yield all.
     """
     if read_header(stored.batch).control:
         return

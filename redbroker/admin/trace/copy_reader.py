@@ -118,6 +118,7 @@ class CopyReader:
         starts = {
             partition: max(log.log_start_offset, given_starts.get(partition, 0)) for partition, log in enumerate(logs)
         }
+        # In a large topic, skip the records that are too old to be a retry or dead letter of one of the originals.
         if sum(log.nbytes for log in logs) > SMALL_LOG_BYTES:
             for partition, result in enumerate(await self._cluster.find_time(topic, partitions, self._since_ms)):
                 first_record = value_or_raise(result)
@@ -142,7 +143,11 @@ class CopyReader:
         return ""
 
     def _collect(self, reader: Reader, batch: FetchedBatch) -> None:
-        """Add the copies in a batch to `copies`, and charge its size to the budget. Raises KafkaError if damaged."""
+        """Add the retries, dead letters and resent records of our originals in a batch to `copies`.
+
+        It also fills `corrections` and `failed_results`, and charges the batch to the budget. Raises KafkaError if the
+        batch is damaged.
+        """
         payload = Payload.decompress(batch.stored, reader.bytes_max)
         self._bytes_left -= len(payload.data)
         if not self._pattern.search(payload.data):

@@ -50,7 +50,11 @@ async def collect_copies(
     ends: Mapping[TopicPartition, int],
     may_read: Callable[[str], bool],
 ) -> DelayedCopies:
-    """Return the matches among the rows of a report, and those that its topics have at or after `ends`."""
+    """Return the matches among the rows of a report, and those that its topics have at or after `ends`.
+
+    The rows are events or jobs that wait beside the log. `ends` is where the search of the logs has ended, so later
+    records may have waited when it began.
+    """
     copies: list[Copy] = []
     unfinished_topics = []
     for name in report["topics"]:
@@ -82,6 +86,7 @@ def _parse_row(cluster: Cluster, topic: Topic, row: DelayedMatchRow, matcher: Ma
     copy = classify_record(topic, row["partition"], record._replace(offset=NO_OFFSET))
     if copy.kind == "original":
         copy = copy._replace(original=copy.original._replace(delayed_id=row["id"]))
+    # Without a due time, the record is shown as waiting instead of delayed.
     return copy._replace(due_ms=0 if row["is_due"] else row["due_ms"])
 
 

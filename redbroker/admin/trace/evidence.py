@@ -76,7 +76,7 @@ class Evidence:
 async def load_evidence(
     cluster: Cluster, found_copies: Sequence[Copy], may_read: Callable[[str], bool], *, with_backlogs: bool = False
 ) -> Evidence:
-    """Load the other copies of these records, and how far each group has come with them. Raises KafkaError.
+    """Load the retries, dead letters and resent copies of records, and each group's progress. Raises KafkaError.
 
     `with_backlogs` adds what waits in the internal topics of stream applications, which can take some seconds.
     """
@@ -85,6 +85,7 @@ async def load_evidence(
     reader = CopyReader(cluster, {copy.original for copy in found_copies})
     renames = await load_visible_renames(cluster)
     evidence = Evidence(list(found_copies))
+    # A round is repeated if it has found dead letters whose states it lacked, or if retries were deleted meanwhile.
     for _ in range(ROUNDS_MAX):
         copies = rename_dead_letters(evidence.copies, renames)
         next_round = _Round(cluster, reader, copies, may_read, with_backlogs=with_backlogs)
@@ -152,7 +153,11 @@ class _Round:
         self.needs_another = False
 
     async def run(self) -> None:
-        """Fill in `evidence` and `needs_another`."""
+        """Fill in `evidence`: the states of dead letters, then the progress of groups, then the copies of the records.
+
+        In this order, what an earlier step shows as finished has its successor in a later one. `needs_another` asks the
+        caller for one more round, as for a dead letter that was found after the states were loaded.
+        """
         evidence = self.evidence
         await self._load_letter_states()
         await self._load_progress()
@@ -194,7 +199,12 @@ class _Round:
                     self.evidence.letter_states[copy.position] = letter_states[partition].get_state(offset)
 
     async def _load_progress(self) -> None:
-        """Load how far each group that the user may see has come in the topics of the originals."""
+        """Load how far each group that the user may see has come in the topics of the originals.
+
+        The report is asked about each stored original, resent record and forwarded record (one to which a handler has
+        passed on failure headers). For a retry, a dead letter or a delayed job, it is only asked for the groups of the
+        original's topic.
+        """
         records = {NamedRecord(*copy.position, job_id="") for copy in find_forwarded(self.evidence.copies)}
         for copy in self.evidence.copies:
             if copy.kind in ("original", "resent") and copy.position.offset >= 0:
@@ -239,17 +249,19 @@ class _Round:
             progress.idle_reason = "The queue is paused."
         elif not row["members"]:
             progress.idle_reason = NO_MEMBERS
+        # None if the group is no share group or has no such topic, and "" if the user may not read it.
         letter_topic = row["dead_letter_topic"]
         progress.keeps_dead_letters = row["kind"] == "consumer" or letter_topic is not None
         if letter_topic:
             self._letter_topics.add(letter_topic)
         if row["is_dead_letter_topic_missing"] and letter_topic and self._may_read(letter_topic):
             progress.missing_topics = [letter_topic]
+        # With a `doubt`, a record that seems done is shown as unknown.
         if row["has_hidden_retries"] or letter_topic == "" or (letter_topic and not self._may_read(letter_topic)):
             progress.doubt = HIDDEN_FAILURES
 
     async def _read_retries(self, topic_name: str, progress: GroupProgress) -> None:
-        """Read the retry topics of a group, and note in `progress` if a retry may have been missed."""
+        """Read the retry topics of a group. If a retry or dead letter may have been missed, set `progress.doubt`."""
         names = select_retry_topics_of(topic_name, progress.group, self._cluster.get_topics())
         topics = self._select_readable(names)
         usual_letter_topics = [f"{topic_name}.dlq", f"{progress.group}.dlq", f"{topic_name}.{progress.group}.dlq"]
@@ -264,7 +276,8 @@ class _Round:
             for partition, log in enumerate(logs):
                 if isinstance(log, KafkaError) or not log.log_start_offset:
                     continue
-                # This retry was not finished in step 2, so its successor can be newer than the reads of step 3.
+                # A deleted retry was unfinished when the commits were loaded. The group may have finished it since,
+                # and stored its successor after our reads, so the round is repeated.
                 if log.log_start_offset > progress.commits.get((topic.name, partition), 0):
                     has_offset = (topic.name, partition) in progress.commits
                     progress.doubt = DELETED_RETRIES if has_offset else UNCLAIMED_RETRIES

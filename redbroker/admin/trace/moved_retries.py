@@ -18,8 +18,8 @@ async def separate_moved_retries(
 ) -> list[Copy]:
     """Return the copies without the moved retries, and note each move in `moved_ms` of the group that it has left.
 
-    `progress` is by topic and group. Both ends of a move show it, because either can be deleted: the old retry has a
-    mark, and the new one has a header.
+    `progress` is by topic and group. A rename of a group moves its retries to topics of the new name. Both ends show
+    that, because either can be deleted: the old retry is closed like a dead letter, and the new one has `MOVED_HEADER`.
     """
     topics = list(cluster.get_topics().values())
     retry_names = {copy.position.topic for copy in copies if copy.kind == "retry"}

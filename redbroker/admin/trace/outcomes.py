@@ -122,7 +122,12 @@ def decide_outcome(
     letter_states: Mapping[RecordPosition, DeadLetterState],
     jobs: JobReader,
 ) -> Outcome:
-    """Return what became of a record in a group. `copies` are all known ones of the record, also of other groups."""
+    """Return what became of a record in a group. `copies` are all known ones of the record, also of other groups.
+
+    A copy is the original, a resent record, a retry or a dead letter. The newest one that is unfinished or an open dead
+    letter gives the state. Without one, the newest closed dead letter does, and without that, the record is finished.
+    It becomes unknown if a copy may have been missed (`doubt`).
+    """
     own_copies = [copy for copy in copies if copy.kind in ("original", "resent") or copy.group == progress.group]
     own_copies.sort(key=_rank_by_age)
     letters = [copy for copy in own_copies if copy.kind == "dead letter"]
@@ -133,7 +138,7 @@ def decide_outcome(
 
     if newest_open is None and letters:
         outcome = _describe_closed(progress, letters[-1], letter_states[letters[-1].position], deliveries, jobs)
-    elif newest_open is None and _is_skipped(progress, deliveries):
+    elif newest_open is None and _is_skipped_by_rename(progress, deliveries):
         outcome = Outcome(progress.group, "unknown", detail=SKIPPED_BY_RENAME)
     elif newest_open is None:
         outcome = _describe_finished(progress, deliveries, jobs)
@@ -151,6 +156,7 @@ def decide_outcome(
     if letters:
         letter = (open_letters or letters)[-1]
         outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
+        # In a stream, only a part of the record can have failed: a result of it in an internal topic.
         is_part = bool(dict(letter.record.headers).get(RESUME_HEADERS[0]))
         outcome = replace(outcome, is_part=is_part)
         if is_part and len(open_letters) > 1 and outcome.state == "dead" and not outcome.detail:
@@ -229,7 +235,7 @@ def _is_finished(progress: GroupProgress, copy: Copy) -> bool:
     return row is not None and row["state"] not in ("waiting", "running", "retrying")
 
 
-def _is_skipped(progress: GroupProgress, deliveries: Sequence[Copy]) -> bool:
+def _is_skipped_by_rename(progress: GroupProgress, deliveries: Sequence[Copy]) -> bool:
     """Return whether all copies lie before the offsets that the group has from a rename that has ended."""
     return bool(deliveries) and all(
         copy.kind != "retry" and 0 <= copy.position.offset < progress.skipped_ends.get(copy.position.partition, 0)
@@ -255,6 +261,7 @@ def _has_handled_resent_copy(letters: Sequence[Copy], deliveries: Sequence[Copy]
     if any(copy.kind == "retry" and copy.is_repair for copy in deliveries):
         return False  # the dead letter can be that of a rerun, which was sent although the copy was done
     resent_count = sum(copy.kind == "resent" for copy in deliveries)
+    # A dead letter has the position of an original only if it is that of a resent copy. None: the original has died.
     positions = [read_original_position(letter.record, letter.original.position.topic) for letter in letters]
     death_count = sum(position is not None for position in positions)
     return None in positions and resent_count > death_count
@@ -295,13 +302,18 @@ def _find_repetition(
         return "waits" if progress.idle_reason else "not_committed"
     if _has_handled_resent_copy(letters, deliveries):
         return "handled"
+    # It failed while an earlier record waited for a retry, so a restart in that time would have repeated it.
     if BEHIND_HEADER in dict(letter.record.headers):
         return "maybe_handled"
     return ""
 
 
 def _describe_backlog(progress: GroupProgress, deliveries: Sequence[Copy]) -> Outcome | None:
-    """Return the outcome of a record that a stream application has read, or None if none of its results can wait."""
+    """Return the outcome of a record that a stream application has read, or None if none of its results can wait.
+
+    Its results can wait in the application's internal topics (`backlogs`), where only their timestamps identify them. A
+    backlog that is not exact may lack some timestamps.
+    """
     times_ms = {copy.record.timestamp for copy in deliveries}
     names = ", ".join(sorted({name for backlog in progress.backlogs for name in backlog["topics"]}))
     place = f"the internal topic {names}" if names else "an internal topic"
@@ -326,10 +338,11 @@ def _describe_unfinished(progress: GroupProgress, copy: Copy) -> Outcome:
         return replace(
             waiting, state="retrying", attempts=copy.attempts, error=copy.error, due_ms=copy.due_ms, retry=copy.position
         )
-    if copy.kind == "retry":
+    if copy.kind == "retry":  # without a failed attempt: an operator has sent it to this group again
         return replace(waiting, retry=copy.position)
     if copy.due_ms:
         return replace(waiting, state="delayed", due_ms=copy.due_ms)
+    # Only a queue or share group stores the state of each record.
     row = progress.share_records.get((copy.position.partition, copy.position.offset))
     if row is None or row["state"] == "waiting":
         return waiting
@@ -374,6 +387,7 @@ def _describe_finished_job(progress: GroupProgress, delivery: Copy, jobs: JobRea
         return Outcome(progress.group, "expired")
     if row["state"] == "failed" and error_kind == "failed":
         return Outcome(progress.group, "dead", row["attempts"], row["error"])
+    # "finished" means that no stored result shows how it has ended.
     if row["state"] == "finished" and not progress.keeps_dead_letters:
         return Outcome(progress.group, "unknown", detail=NO_DEAD_LETTERS)
     is_past_expiry = progress.kind == "queue" and jobs.read_job(delivery.record).expiry_ms < progress.now_ms

@@ -116,7 +116,11 @@ class PartitionSearch:
         return window
 
     async def _try_previous_window(self) -> Window | None:
-        """Search the next window, or return None if it has far more bytes than expected."""
+        """Search the next window, or return None if it has far more bytes than expected.
+
+        A window is the range of offsets just before the cursor. What it has read corrects the estimated size of a
+        record, and the next window may be twice as large.
+        """
         end = self.cursor.position
         offset_count = max(1, int(self._window_bytes / self._record_bytes))
         window = Window(max(self.log_start, end - offset_count), end)

@@ -99,6 +99,7 @@ class Matcher:
         """Return where a record has the value: `key`, `header NAME`, `arguments` or `value`. Otherwise, return None."""
         # For a short value such as 7, this runs for most records. So the common cases need few calls.
         key = record.key
+        # A key matches in a usual encoding of the text, perhaps after a schema id, or as JSON with other escapes.
         if key and (key in self._keys or (key.endswith(self._schema_keys) and self._has_schema_key(record))):
             return "key"
         if key and key[0] == QUOTE and unescape_json(key) == b'"%s"' % self._text:

@@ -55,6 +55,7 @@ def classify_record(topic: Topic, partition: int, record: Record) -> Copy:
     position = RecordPosition(topic.name, partition, record.offset)
     history = parse_history(ConsumerRecord(topic.name, partition, *record))
     # Handlers can pass the headers of a retry on to other topics. There they mean nothing.
+    # So a retry must be in a topic that is named like a retry topic.
     is_in_retry_topic = bool(history.due_ms and RETRY_TOPIC.fullmatch(topic.name))
     if is_in_retry_topic or select_retry_topics_of(history.topic, history.group, [topic.name]):
         cause = bytes(dict(record.headers).get(HEADER_PREFIX + "cause") or b"").decode(errors="replace")

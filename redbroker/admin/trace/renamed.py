@@ -34,6 +34,7 @@ def merge_renamed_groups(
         topic = copy.original.position.topic
         groups = progress.get(topic, {})
         successor = groups.get(find_new_name(renames, copy.group, topic) or "")
+        # The old name has finished this retry. Move the commit of the new name past it, so it counts as finished there.
         if successor and not _is_left_behind(copy, groups.get(copy.group)):
             retry_topic, partition, offset = copy.position
             finished_end = max(offset + 1, successor.commits.get((retry_topic, partition), 0))

@@ -132,6 +132,7 @@ class Search:
         if all(partition.is_finished for partition in self._partitions):
             return None
         cursors = [partition.cursor for partition in self._partitions]
+        # The next page begins without the records of this one, so that it has room for others.
         if self._is_full:
             cursors = [
                 replace(cursor, found_offsets=[], has_earlier_page=True) if cursor.found_offsets else cursor
@@ -185,6 +186,7 @@ class Search:
                 self._unreadable_topics.append(name)
         if cursors is None:
             cursors = [
+                # `set_bounds` replaces each -1 with the end of the log.
                 PartitionCursor(topic.name, _shorten_id(topic), partition, position=-1, end=-1)
                 for topic in topics
                 for partition in range(topic.partitions)
@@ -261,6 +263,7 @@ class Search:
         """Return the partitions to read next: those whose unread records are the newest, and may have the key."""
         self._round_count += 1
         partitions = self._list_readable()
+        # Now and then a round prefers no partition, because a header can match in any of them.
         if self._round_count % FAIR_ROUND_EVERY:
             partitions = [partition for partition in partitions if partition.expects_key] or partitions
         return heapq.nlargest(WINDOWS_AT_ONCE, partitions, key=_get_reached_ms)

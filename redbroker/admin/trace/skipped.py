@@ -31,7 +31,11 @@ async def mark_skipped(
 
 
 async def _describe_skip(record_types: RecordTypes, progress: GroupProgress, copy: Copy) -> Outcome | None:
-    """Return the outcome of a record that a group has or may have skipped, or else None."""
+    """Return the outcome of a record that a group has or may have skipped, or else None.
+
+    A group skips events for whose type it has no handler. Its ledger has their ranges of offsets by type, and
+    `overflow` has those for whose types there was no room.
+    """
     if await _may_be_skipped_after_commit(record_types, progress, copy):
         return Outcome(progress.group, "unknown", detail=NOT_NOTED)
     ledger = progress.ledgers.get(copy.position.partition)
@@ -60,7 +64,11 @@ async def _describe_skip(record_types: RecordTypes, progress: GroupProgress, cop
 
 
 async def _may_be_skipped_after_commit(record_types: RecordTypes, progress: GroupProgress, copy: Copy) -> bool:
-    """Return whether the note of done records may have a record as a skipped event, which is in no ledger yet."""
+    """Return whether a record after the commit may only seem done, because it was skipped for its type.
+
+    The ledger of skipped events does not have such a record yet. `done.open_types` has, for each type that the group
+    skips there, the offset from which it does.
+    """
     topic, partition, offset = copy.position
     position = progress.noted_positions.get(TopicPartition(topic, partition))
     done = None if position is None else position.done

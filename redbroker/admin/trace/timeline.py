@@ -115,7 +115,11 @@ def build_lines(cluster: Cluster, evidence: Evidence) -> list[Line]:
 
 
 def _build_line(cluster: Cluster, copies: Sequence[Copy], evidence: Evidence) -> Line:
-    """Return the line for all known copies of one record, without the groups that the caller may not see."""
+    """Return the line for all known copies of one record, without the groups that the caller may not see.
+
+    The copies are the original, and its retries, dead letters and resent records. The line shows the original, or else
+    the oldest copy, with one outcome for each group.
+    """
     jobs = cluster.extensions.job_reader
     shown = min(copies, key=lambda copy: (copy.kind != "original", copy.record.timestamp))
     timestamp_ms, origin, delayed_id = shown.original
@@ -127,6 +131,7 @@ def _build_line(cluster: Cluster, copies: Sequence[Copy], evidence: Evidence) ->
     if not any(copy.kind in ("original", "resent") for copy in copies):
         # The original may be deleted, or be another record than the copies say. So they speak only for their groups.
         groups = {copy.group: groups[copy.group] for copy in copies if copy.group in groups}
+    # A retry that still has an earlier name of its group was left behind by a rename.
     retrying_groups = {copy.group for copy in copies if copy.kind == "retry"}
     for progress in groups.values():
         if any(predecessor.group in retrying_groups for predecessor in progress.predecessors):

@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 
 
 def describe_waiting_key(group: str, rows: Iterable[WaitingKeyRow], copy: Copy) -> Outcome | None:
-    """Return the outcome of an unfinished copy for which its key waits, or that waits behind such a one; else None."""
+    """Return the outcome of a record that has failed and holds up its key, or waits behind such a one; else None."""
     key = format_key(copy.record.key)
-    is_whole_key = key is not None and not key.endswith("…")
+    is_whole_key = key is not None and not key.endswith("…")  # two long keys can be shortened to the same text
     topic, partition, offset = copy.position
     retry = copy.position if copy.kind == "retry" else None
     for row in rows:

@@ -41,6 +41,7 @@ def _measure_masters(masters: Sequence[Node], contents: Sequence[Content], *, us
     for content in contents:
         slot_bytes[content.slot] += content.memory_bytes
     for content in contents:
+        # MIGRATE cannot move so large a key, so its slot is not offered to the planner.
         if uses_migrate and content.largest_key_bytes > sizing.MOVABLE_BYTES_MAX:
             del slot_bytes[content.slot]
     used_bytes = {master.id: int(master.info.get("used_memory_dataset", 0)) for master in masters}
@@ -55,6 +56,7 @@ def _measure_masters(masters: Sequence[Node], contents: Sequence[Content], *, us
 
 
 def _describe_moves(view: ClusterView, loads: Sequence[MasterLoad], moves: Sequence[Move]) -> Finding:
+    """Return the advice to make these moves. It has commands, unless a provider or voters manage the cluster."""
     slots_by_pair = defaultdict[tuple[str, str], list[int]](list)
     for move in moves:
         slots_by_pair[move.source, move.target].append(move.slot)

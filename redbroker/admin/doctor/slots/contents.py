@@ -62,6 +62,10 @@ async def load_contents(engine: Engine, extensions: ReportExtensions, survey: Lo
 
 
 async def _load_partitions(engine: Engine, survey: LogSurvey, queue_topics: set[str]) -> list[Content]:
+    """Return the slot and the size of each partition. Those of queues include the keys beside the log.
+
+    Only a partition without jobs or retries gets a `log`, from which `check_large_keys` forecasts its growth.
+    """
     partitions = [(topic, index) for topic in engine.topics.all().values() for index in range(topic.partitions)]
     contents = []
     for (topic, index), status in zip(partitions, await survey.load_statuses(partitions), strict=True):

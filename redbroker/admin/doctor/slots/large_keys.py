@@ -32,7 +32,11 @@ UPGRADE_FIX = (
 
 
 async def check_large_keys(engine: Engine, view: ClusterView, contents: Sequence[Content]) -> list[Finding]:
-    """Return a finding for each topic that is too large or on its way there, and one for all other large keys."""
+    """Return a finding for each topic that is too large or on its way there, and one for all other large keys.
+
+    Too large means that a slot cannot move key by key. If the servers can move slots atomically, and no provider
+    manages them, the only advice is to do that.
+    """
     contents_by_topic = defaultdict["Topic | None", list[Content]](list)
     for content in contents:
         contents_by_topic[content.log.topic if content.log else None].append(content)
@@ -90,7 +94,11 @@ async def _forecast_topic(engine: Engine, logs: Sequence[Log]) -> float:
 
 
 def forecast_bytes(log: Log, oldest_ms: int, now_ms: float) -> float:
-    """Estimate the bytes of a log in Redis after `FORECAST_MS`, by its rate since its oldest record."""
+    """Estimate the bytes of a log in Redis after `FORECAST_MS`, by its rate since its oldest record.
+
+    The result is the present size for a log that is compacted, idle, too young to show a rate, or trimmed by something
+    else than retention.
+    """
     topic, _, status = log
     observed_ms = now_ms - oldest_ms
     is_idle = now_ms - status.newest_ms > observed_ms / 2
@@ -113,6 +121,7 @@ def _suggest_fix(topic: Topic | None, expected_bytes: float, *, is_managed: bool
     fix = "ask your provider for its limit" if is_managed else UPGRADE_FIX
     if topic is None:
         return fix
+    # The topic copies its records to a bucket, so Redis need not keep them.
     if topic.copying:
         config = f"local.retention.bytes={sizing.PLANNED_BYTES_MAX}"
         command = format_command("topic config", topic.name, options=["--set", config])

@@ -57,6 +57,7 @@ def plan_moves(masters: Sequence[MasterLoad], room_factor: float = 1) -> list[Mo
         target = loads[move.target]
         other_slots = {slot: nbytes for slot, nbytes in source.slot_bytes.items() if slot != move.slot}
         loads[move.source] = source._replace(used_bytes=source.used_bytes - move.nbytes, slot_bytes=other_slots)
+        # Without `slot_bytes`, the target gives nothing away in a later move.
         loads[move.target] = target._replace(used_bytes=target.used_bytes + move.nbytes, slot_bytes={})
     helps = any(loads[master.name].share <= master.share * (1 - PLAN_GAIN_MIN) for master in full_masters)
     return moves if helps else []
@@ -75,7 +76,10 @@ def _choose_move(masters: Sequence[MasterLoad], earlier_moves: Sequence[Move], r
 def _rate_moves(
     source: MasterLoad, targets: Sequence[MasterLoad], room_factor: float
 ) -> Iterator[tuple[float, float, Move]]:
-    """Yield each useful move, after how full it leaves the fuller of its two masters, and its target."""
+    """Yield each useful move as (used share of the fuller of its two masters, that of its target, the move).
+
+    The shares are those after the move, so the smallest tuple is the best.
+    """
     for slot, nbytes in source.slot_bytes.items():
         if nbytes <= source.used_bytes * MOVE_GAIN_MIN:
             continue

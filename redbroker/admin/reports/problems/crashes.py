@@ -37,6 +37,7 @@ class Crash(NamedTuple):
 
 def has_crashed(facts: ServiceFacts, service: str, groups: Collection[str]) -> bool:
     """Return whether the last process of a service, or the last one in these groups, has failed or was killed."""
+    # The last member of an abandoned group has fallen silent instead of leaving.
     if any(facts.groups[group].is_abandoned for group in groups if group in facts.groups):
         return True
     ended = []
@@ -45,7 +46,7 @@ def has_crashed(facts: ServiceFacts, service: str, groups: Collection[str]) -> b
         has_other_work = groups and own_groups and own_groups.isdisjoint(groups)
         if seen.report.service == service and not has_other_work and not facts.is_running(seen):
             ended.append(seen)
-    # The last report of a process can have the same time as the copy of the one before.
+    # `remembered` has copies of reports. One can have the same time as the final report, which must win.
     last = max(ended, key=lambda seen: (seen.time_ms, seen.report.has_stopped), default=None)
     return last is not None and _find_crash(facts, last) is not None
 
@@ -89,6 +90,7 @@ def _has_series(crashes: Sequence[Crash]) -> bool:
     processes that lose their machine or their Redis together count once. A process is also dead when another one has
     its host and pid, as after the restart of a container.
     """
+    # Each round keeps the crashes that can be the next one of a series.
     successors = crashes
     for _ in range(LOOP_CRASHES - 1):
         if not successors:

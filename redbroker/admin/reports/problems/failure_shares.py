@@ -22,13 +22,16 @@ EFFECTS_OF_FAILURES: tuple[Kind, ...] = ("waiting_keys", "dead_letters")
 
 
 def explain_failures(facts: ServiceFacts, problems: Sequence[Problem]) -> None:
-    """Add the share and the commonest error to these problems, as far as failed attempts cause them."""
+    """Add the share and the commonest error to these problems, as far as failed attempts cause them.
+
+    With enough failures, the headline gets both. Otherwise, the effect only names the error.
+    """
     reports = _list_running(facts)
     for problem in problems:
         if problem["kind"] not in (*EFFECTS_OF_FAILURES, "behind"):
             continue
         shares_by_process = [[share for share in report.failures if _concerns(problem, share)] for report in reports]
-        if problem["kind"] == "behind":  # only its waiting keys say that errors are the cause
+        if problem["kind"] == "behind":  # failures need not cause a lag, so only the error of waiting keys is named
             shares_by_process = []
         own_shares = [share for shares in shares_by_process for share in shares]
         failed = _count_failed(own_shares)
@@ -68,7 +71,11 @@ def find_failing_work(facts: ServiceFacts, problems: Sequence[Problem]) -> Itera
 
 
 def _add_held_records(facts: ServiceFacts, reports: Sequence[ServiceReport]) -> tuple[list[ServiceReport], float]:
-    """Return reports in which the records behind failed keys count as failed, and for how long those have gathered."""
+    """Return reports in which the records behind failed keys count as failed, and for how long those have gathered.
+
+    A key that waits is seldom tried, so the failed calls alone understate how much work fails. The held records of a
+    group and topic are added once: to its `FailureShare` with the most failures.
+    """
     shares_by_reader = defaultdict[tuple[str, str], list[FailureShare]](list)
     for report in reports:
         for share in report.failures:
@@ -93,7 +100,10 @@ def _add_held_records(facts: ServiceFacts, reports: Sequence[ServiceReport]) -> 
 
 
 def _extend_share(share: FailureShare, held_count: int, held_s: float) -> FailureShare:
-    """Return a share with held records. They outlast a restart, so the successes before that are estimated."""
+    """Return the counts of a function with `held_count` more failures, which have gathered for `held_s`.
+
+    That can be longer than the process has counted, so the successes are scaled up to the same time.
+    """
     factor = max(1.0, held_s / max(share.window_s, 1.0))
     return share._replace(
         failed=share.failed + held_count,
@@ -186,7 +196,11 @@ def _measure_share(shares: Sequence[FailureShare]) -> float:
 
 
 def _measure_service_share(reports: Sequence[ServiceReport], shares: Sequence[FailureShare], held_s: float) -> float:
-    """Return the share of all work of a service. Where nothing fails, the amount of work is estimated from its rate."""
+    """Return which part of all work of a service fails, from 0 to 1.
+
+    Where nothing fails, the amount of work is estimated from its rate: over the window in which the failures were
+    counted, or over `held_s` if records have gathered behind failed keys for longer.
+    """
     healthy_per_s = 0.0
     for report in reports:
         failing = {(share.group, share.topic) for share in report.failures}

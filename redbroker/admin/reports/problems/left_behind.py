@@ -48,6 +48,7 @@ def _describe_dead_letters(facts: ServiceFacts, rows: Sequence[DeadLetterRow], l
     if groups:
         effect += f", in {join_names('group', groups)}"
     effect += "."
+    # A dismissal of the problem ends when this changes: with each new record, and when a deletion is near.
     fingerprint = str(rows[0].get("written", count))
     since_ms = find_earliest(row.get("since_ms") for row in rows)
     retention_ms = rows[0].get("retention_ms", -1)
@@ -132,7 +133,10 @@ def _count_deleted(skips: Skips) -> int:
 
 
 def _find_drops(facts: ServiceFacts, group: str, all_skips: Sequence[Skips], reason: DropReason) -> Iterator[Problem]:
-    """Yield one problem if a group has recently dropped records for this reason."""
+    """Yield one problem if a group has recently dropped records for this reason.
+
+    The reason is that they came too late for a stream's window or join, or that they failed and have no dead letter.
+    """
     recent = [skips for skips in all_skips if reason in skips.drops and skips.drops[reason].is_recent(facts.now_ms)]
     if not recent:
         return

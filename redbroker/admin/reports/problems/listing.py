@@ -42,6 +42,7 @@ def list_problems(
 ) -> list[Problem]:
     """Return all problems, the worst first. `dead_letters` is None if they could not be read."""
     crash_loops = find_crash_loops(facts, service_map)
+    # A crash loop explains the work that waits for its service, unless it is dismissed.
     standing_loops = [problem for problem in crash_loops if not is_dismissed(problem, facts.dismissals)]
     problems = [
         *storage_problems,

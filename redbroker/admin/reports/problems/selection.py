@@ -22,6 +22,7 @@ def select_for_service(service_map: ServiceMap, service: str) -> list[Problem]:
     own_readers = {(link["group"], link["topic"]) for link in service_map["links"] if link["service"] == service}
     own_groups = {group for group, _ in own_readers}
     other_readers = all_readers - own_readers
+    # Links name the main topic, also for its retry topics and the others that the map folds into it.
     owners = {name: topic["name"] for topic in service_map["topics"] for name in topic["folded"]}
 
     def is_affected(problem: Problem) -> bool:

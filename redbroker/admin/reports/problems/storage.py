@@ -73,6 +73,7 @@ def _find_faults(state: StorageState) -> Iterator[Problem]:
 
 
 def _describe_silence(master: Master, state: StorageState) -> Problem:
+    """Return the problem of a master that does not reply. If it should have replicas, advise a failover first."""
     remedy = "If it runs, read its log, and check the network. If it has stopped, start it."
     if master.expected and state.voters is None:  # voters would not know of a promotion by hand
         remedy += " But if it has a replica and no append-only file, the replica would copy its older snapshot."
@@ -120,6 +121,7 @@ def _describe_rejection(master: Master) -> Problem:
 
 
 def _find_memory_problems(master: Master) -> Iterator[Problem]:
+    """Yield a problem if a master has evicted keys, and one if it is so full that producers are held back."""
     if master.evicted:
         yield build_problem(
             "redis_lost_data",
@@ -165,6 +167,7 @@ def _find_missing_replicas(master: Master, now_ms: int, *, has_voters: bool) -> 
     else:
         remedy = "Start the missing replicas."
 
+    # Writes stop by default, or only in topics that require more copies, or not at all. `fix` lowers the requirement.
     options = ["--set", f"{MIN_INSYNC}={copies.in_sync}"]
     if stops_all:
         sentence = f"Writes have stopped: {condition}"
@@ -189,6 +192,7 @@ def _find_missing_replicas(master: Master, now_ms: int, *, has_voters: bool) -> 
 
 
 def _find_emptying(state: StorageState) -> Iterator[Problem]:
+    """Yield a problem if Redis has lost all topics. If the bucket has records, it advises to recover them."""
     build = partial(build_problem, "redis_lost_data", "critical", "cluster", "", since_ms=state.emptied_ms)
     if state.awaits_recovery:
         yield build(
@@ -244,6 +248,7 @@ def _format_time(time_ms: int) -> str:
 
 
 def _find_ended_workers(state: StorageState) -> Iterator[Problem]:
+    """Yield a problem for each killed worker, or one if that is unknown and no fault of Redis explains why."""
     has_redis_failed = state.stops_reports or not all(master.replies for master in state.masters)
     if state.missing_workers is None and not has_redis_failed:
         effect = "Redis has no new heartbeats, so it is not known which of them run."

@@ -174,6 +174,7 @@ async def try_within[T](timeout_s: float, loading: Awaitable[T]) -> T | None:
 
 
 async def _load_masters(engine: Engine) -> list[Master]:
+    """Ask each master how it is. Wait a little for a replica that has just connected, or it would seem missing."""
     storage = engine.storage
     slots = storage.slots()
     if not slots:  # the storage of `app.test()`
@@ -184,6 +185,7 @@ async def _load_masters(engine: Engine) -> list[Master]:
         await asyncio.sleep(POLL_S)
         statuses = await engine.status.load_masters(WAIT_S)
     metadata_address = str(storage.master_of(MetaKeys(engine.settings.key_prefix).topics))
+    # `slots` has one hash slot of each master. A failover may have brought another master meanwhile.
     slots |= storage.slots()
     masters = []
     for address, status in statuses.items():
@@ -221,8 +223,12 @@ def _build_master(engine: Engine, address: str, slot: int, status: MasterStatus)
 
 
 def _count_copies(engine: Engine, address: str, slot: int, info: Mapping[str, str]) -> Copies:
-    """Compare the copies of a master that are in sync with those that acks=all needs."""
-    if engine.storage.service:  # it hides its replicas
+    """Compare the copies of a master that are in sync with those that acks=all needs.
+
+    Of the topics on this master with their own min.insync.replicas, it lists those whose writes have stopped, and those
+    that are spared while writes with the default have stopped.
+    """
+    if engine.storage.service:  # managed Redis shows only the number of its replicas
         replica_count = int(info["connected_slaves"])
         silent_s = None
     else:
@@ -260,8 +266,10 @@ def count_following_replicas(info: Mapping[str, str]) -> tuple[int, int | None]:
 async def _load_missing_workers(engine: Engine, *, through_worker: bool) -> dict[str, int] | None:
     """Read the live workers again, and return the missing ones; None if workers without a heartbeat may still run."""
     workers = engine.workers
-    if workers.node_id < 0:  # a worker learns of the others with each heartbeat
+    if workers.node_id < 0:  # this process is no worker, which would learn of the others with each heartbeat
         await workers.refresh()
+    # No worker has a new heartbeat. That proves nothing if one has just forwarded this request, or if heartbeats cannot
+    # be stored.
     if workers.silent and (through_worker or await workers.are_heartbeats_hindered()):
         return None
     return await workers.find_missing()

@@ -50,7 +50,11 @@ class SeenTrouble(NamedTuple):
 
 
 def add_troubles(facts: ServiceFacts, problems: list[Problem]) -> None:
-    """Add the troubles of all processes to a list of problems."""
+    """Add the troubles of all processes to a list of problems.
+
+    A trouble is what a process reports about work that stands still, keeps failing or is dropped. If a listed problem
+    covers it, that gets its reason. The others become one new problem for each owner and state.
+    """
     troubles_by_subject = defaultdict[tuple[str, str, bool, str, str], list[SeenTrouble]](list)
     for seen in _drop_outbox_sends(sorted(_list_current(facts), key=lambda seen: seen.since_ms)):
         owner = seen.trouble.owner
@@ -99,6 +103,7 @@ def _drop_outbox_sends(troubles: Sequence[SeenTrouble]) -> list[SeenTrouble]:
 
 
 def _goes_on(facts: ServiceFacts, seen: SeenReport, trouble: Trouble) -> bool:
+    """Return whether a reported trouble lasts. One with `ends_in_s` outlasts its process until then."""
     if not trouble.ends_in_s:
         return facts.is_running(seen)
     group = facts.groups.get(trouble.owner.group)
@@ -108,12 +113,13 @@ def _goes_on(facts: ServiceFacts, seen: SeenReport, trouble: Trouble) -> bool:
 
 
 def _explains(problem: Problem, seen: SeenTrouble) -> bool:
+    """Return whether a problem already says that the work of a trouble is held up or dropped."""
     owner = seen.trouble.owner
     if problem["kind"] not in EXPLAINING_KINDS[seen.trouble.state] or problem["severity"] == "info":
         return False
-    if seen.trouble.cause == EXPIRED:
+    if seen.trouble.cause == EXPIRED:  # the program has planned these drops, so no problem causes them
         return False
-    if not owner.group:
+    if not owner.group:  # the trouble is about what the service sends
         return problem["kind"] in SERVICE_KINDS and seen.service in problem["services"]
     return any(row["group"] == owner.group and owner.topic in ("", row["topic"]) for row in problem["readers"])
 
@@ -191,6 +197,7 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
 
 
 def _list_readers(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> list[tuple[str, str]]:
+    """Return each (group, topic) that these troubles affect. One without a topic affects all of its group."""
     readers = []
     for group, topic, _ in {seen.trouble.owner for seen in troubles}:
         if group:

@@ -34,6 +34,7 @@ def find_unread_problems(facts: ServiceFacts) -> list[Problem]:
 
 
 def _describe_missed(facts: ServiceFacts, missed: MissedRecords) -> Problem:
+    """Return the problem of records that retention has deleted before a group or queue had finished them."""
     group = missed.group
     subject = get_subject(facts, group)
     records = _format_loss(missed, _get_noun(subject))

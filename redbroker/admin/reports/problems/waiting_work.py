@@ -35,7 +35,11 @@ ERROR_LOCATION = re.compile(r" \(\S+:\d+ in [^()]+\)$")
 
 
 def find_waiting_work(facts: ServiceFacts, service_map: ServiceMap, crash_loops: Sequence[Problem]) -> list[Problem]:
-    """Return why work waits. What an outage, a crash or a stop explains is no problem of its own."""
+    """Return why work waits. What an outage, a crash or a stop explains is no problem of its own.
+
+    A link is a service with a topic that it reads or writes. The causes are tried in this order: outages, stopped
+    services, groups that are late or have no readers, and late outboxes.
+    """
     links = service_map["links"]
     problems = list(_find_outages(facts, service_map["services"], links))
     absent_services = {problem["name"] for problem in crash_loops}
@@ -48,11 +52,13 @@ def find_waiting_work(facts: ServiceFacts, service_map: ServiceMap, crash_loops:
     explained = {
         (reader["group"], reader["topic"]) for problem in (*crash_loops, *problems) for reader in problem["readers"]
     }
+    # By (group, whether to describe it as a group that has readers).
     late_links = defaultdict[tuple[str, bool], list["LinkRow"]](list)
     for link in links:
         if link["group"] and (link["group"], link["topic"]) not in explained and _is_late(link):
             late_links[link["group"], link["health"] != "stopped"].append(link)
-        if link["group"] and not link["members"] and link["waiting_keys"]:  # a start alone will not help them
+        # Failed keys are a problem of their own, also without members: a start alone will not help them.
+        if link["group"] and not link["members"] and link["waiting_keys"]:
             late_links[link["group"], True].append(link)
     for (group, has_readers), own_links in late_links.items():
         describe = _describe_late_group if has_readers else _describe_empty_group
@@ -69,6 +75,7 @@ def find_waiting_work(facts: ServiceFacts, service_map: ServiceMap, crash_loops:
 
 
 def _is_late(link: LinkRow) -> bool:
+    """Return whether the records of a link have waited too long, or a failed key in its running members has."""
     if link["health"] in ("stopped", "lags"):
         return True
     keys = link["waiting_keys"] if link["members"] else None
@@ -114,6 +121,10 @@ def _find_database_outage(outages: Sequence[list[LinkRow]], outage_s_by_outbox: 
 
 
 def _describe_outage(facts: ServiceFacts, links: Sequence[LinkRow], outage_s_by_outbox: Mapping[str, float]) -> Problem:
+    """Return one problem for the handlers, jobs and outboxes that wait for the same outage.
+
+    It is only a warning if no outbox waits and most calls succeed, because then the messages may be at fault.
+    """
     effect = ""
     outages = [link["outage"] for link in links if link["outage"]]
     functions = sorted({outage["function"] for outage in outages})
@@ -177,6 +188,7 @@ def _advise_giving_up(links: Sequence[LinkRow]) -> str:
 
 
 def _describe_stopped_service(facts: ServiceFacts, service: ServiceRow, links: Sequence[LinkRow]) -> Problem:
+    """Return the problem of a service without processes, with what waits for it. It has crashed or was stopped."""
     name = service["name"]
     own_links = [link for link in links if link["service"] == name and get_due(link)]
     effect = _describe_backlog(facts, own_links)
@@ -230,7 +242,11 @@ def _rate_crash(facts: ServiceFacts, links: Sequence[LinkRow]) -> Severity:
 
 
 def _describe_late_group(facts: ServiceFacts, group: str, links: Sequence[LinkRow]) -> Problem:
-    """Return the problem of a group or queue whose records wait, although it has readers."""
+    """Return the problem of a group or queue whose records wait, although it has readers.
+
+    If keys wait behind failed records, it is about these. Otherwise a group that takes no records is stuck, and the
+    others are behind.
+    """
     subject = get_subject(facts, group)
     title = f"{subject.capitalize()} {group}"
     backlog = _describe_backlog(facts, links)
@@ -256,7 +272,7 @@ def _describe_late_group(facts: ServiceFacts, group: str, links: Sequence[LinkRo
                 since_ms=_find_beginning(facts, [failed_s]),
                 count=key_count,
             )
-        # Either the failures are new, or the process is.
+        # The keys have failed only briefly, or a restart has reset their time. So a long lag may have another cause.
         effect = f"{backlog}A message that fails holds up the later ones of its key."
         if max(_list_waits_s(links)) >= BEHIND_S:
             return describe("behind", sentence=f"{title} is behind, and has {keys}", effect=effect, remedy=remedy)
