@@ -31,7 +31,7 @@ class Delivery(tuple["BatchResult", int], FutureMixin):
 
     It works wherever an `asyncio.Future` does: `gather`, `wait`, `wait_for`, `shield`, callbacks. Several tasks may
     await it; if one of them is cancelled, the others still wait. `cancel` ends the wait of all of them, but the record
-    is still stored, once; `gather` and `wait_for` call it when they end early. A failure for which nobody waits is
+    is still stored, once; `gather` and `wait_for` call it when they end early. A failure for which no caller waits is
     always logged.
 
     For `asyncio.wait`, type checkers require `asyncio.ensure_future(delivery)`.

@@ -274,7 +274,7 @@ class KnownTopics:
             self._state.pool.release(nbytes)
 
     def _report_failed(self, name: str, records: list[PendingRecord], error: KafkaError) -> None:
-        """Count failed records, and log those for which no caller waits: nobody else would learn of their loss."""
+        """Count failed records, and log those for which no caller waits, or their loss would go unseen."""
         self._state.failed[name] += len(records)
         unwatched = [pending.record for pending in records if not pending.result.is_watched(0)]
         lost_count = sum(not self._state.is_sent_again(tuple(record.headers)) for record in unwatched)
