@@ -14,6 +14,7 @@ from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Log
 from redbroker.engine.redis import storage as redis_storage
+from redbroker.engine.redis.service import service as calls
 from redbroker.engine.redis.service.library import build_library
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
@@ -271,3 +272,19 @@ async def test_with_the_cluster_api_each_master_has_its_token(
         states = [engine.log.partitions.get(topic, number).keys.state for number in range(12)]
         tokens = {await engine.storage.call(key, "HGET", key, "rid") for key in states}
         assert len(tokens) == 3 and {each[:8] for each in tokens} == {build_library(FOLDERS).name[-9:-1]}
+
+
+async def test_a_known_partition_keeps_its_epoch_when_no_more_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "EPOCHS_KEPT_MAX", 2)
+    adapter = calls.Service("no INFO", build_library(FOLDERS))
+
+    def note_epoch(key: bytes, epoch: int) -> None:
+        reply = asyncio.get_running_loop().create_future()
+        reply.set_result([epoch])
+        adapter._note_epoch(key, 0, reply)
+
+    for key, epoch in (b"a", 5), (b"b", 1), (b"a", 3):
+        note_epoch(key, epoch)
+    assert adapter._highest_epochs == {b"a": 5, b"b": 1}
+    note_epoch(b"c", 2)
+    assert adapter._highest_epochs == {b"a": 5, b"c": 2}

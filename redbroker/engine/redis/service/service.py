@@ -85,10 +85,10 @@ class Service:
         reply = call.result()
         if isinstance(reply, tuple):  # the result of `run_acked`
             reply = reply[0]
+        previous_epoch = self._highest_epochs.pop(state_key, 0)  # so the key moves to the end
         if len(self._highest_epochs) >= EPOCHS_KEPT_MAX:
             oldest_key = next(iter(self._highest_epochs))
             del self._highest_epochs[oldest_key]
-        previous_epoch = self._highest_epochs.pop(state_key, 0)  # so the key moves to the end
         reported_epochs = reply[position : position + 1]  # a short reply has none
         self._highest_epochs[state_key] = max([previous_epoch, *reported_epochs])
 
