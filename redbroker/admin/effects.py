@@ -122,7 +122,7 @@ async def load_work(
     for row in await cluster.load_report(catalog.TOPIC_WORK, topic.name, partition_ranges):
         owner = row["owner"]
         visible_owner = owner if owner and cluster.caller.sees_group(owner) else None
-        work[row["kind"], visible_owner] = row
+        work[row["kind"], visible_owner] = row  # of hidden owners, one row for each kind is enough for a warning
     return work
 
 

@@ -44,7 +44,7 @@ class LinkRow(MapPart):
     oldest_job_s: NotRequired[float]
     """In a queue with unfinished jobs: the age of the oldest, whether it is due or not."""
     lag_s: float | None
-    """The same, but in a paused queue the age of the oldest job."""
+    """As `due_s`, but in a paused queue the age of the oldest job."""
     is_paused: bool
     outage: OutageRow | None
     """The oldest outage that these members wait for."""

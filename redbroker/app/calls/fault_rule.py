@@ -50,9 +50,9 @@ class FaultRule:
         self.suspects: dict[Hashable, Suspect] = {}
         self._accused: set[Hashable] = set()  # the suspects that have failed again although most work succeeded
         # The suspects that `succeed` returns once the server is known to work, each with its `since`.
-        self._awaiting_evidence: OrderedDict[Hashable, int] = OrderedDict()
+        self._suspects_to_wake: OrderedDict[Hashable, int] = OrderedDict()
         self._with_backlog: set[Hashable] = set()  # the suspects behind which more work waits
-        self._elsewhere: set[Hashable] = set()  # the suspects whose work may be with another process
+        self._suspects_in_other_processes: set[Hashable] = set()  # their work may have moved there
         self._good_keys: set[Hashable] = set()  # those that have succeeded while there were suspects
         self._tick = 0  # orders the events
         self._success_lead = 0  # successes, minus `KEY_WEIGHT` for each new suspect
@@ -102,14 +102,14 @@ class FaultRule:
         suspect = self.suspects.get(key)
         if suspect is None or suspect.since < self._outage_end_tick:  # an outage explains its earlier failures
             suspect = self._add_suspect(key, is_accused=was_at_fault)
-        self._elsewhere.discard(key)
+        self._suspects_in_other_processes.discard(key)
         # If a further key has begun to fail since the last success, this may be a new outage.
         suspect.is_at_fault = key in self._accused and not self._has_new_suspect
         if call.proven_since > suspect.since:  # most work has succeeded between its earlier failure and this call
             self._accused.add(key)
             suspect.since = self._tick
         if not suspect.is_at_fault:
-            self._awaiting_evidence.setdefault(key, suspect.since)
+            self._suspects_to_wake.setdefault(key, suspect.since)
         return suspect.is_at_fault
 
     def note_busy(self, key: Hashable) -> None:
@@ -120,12 +120,12 @@ class FaultRule:
     def note_absent(self, key: Hashable) -> None:
         """Note that the work of a suspect has not come back. The successes meanwhile speak against no later suspect."""
         if key in self.suspects:
-            self._elsewhere.add(key)
+            self._suspects_in_other_processes.add(key)
             self._with_backlog.discard(key)
 
     def is_answered(self, key: Hashable) -> bool:
         """Return whether `succeed` has returned this key as due to run again since its last failure."""
-        return key not in self._awaiting_evidence
+        return key not in self._suspects_to_wake
 
     def is_cleared(self, key: Hashable) -> bool:
         """Return whether an outage has explained the failures of this suspect."""
@@ -142,10 +142,10 @@ class FaultRule:
     def forget(self, key: Hashable) -> None:
         """Drop what is known of a key whose work is done, or is left to another process."""
         self.suspects.pop(key, None)
-        self._awaiting_evidence.pop(key, None)
+        self._suspects_to_wake.pop(key, None)
         self._accused.discard(key)
         self._with_backlog.discard(key)
-        self._elsewhere.discard(key)
+        self._suspects_in_other_processes.discard(key)
         if not self.suspects:
             self._good_keys.clear()
             self._success_lead = 0
@@ -157,7 +157,7 @@ class FaultRule:
         Unless it is accused from the start, its failure suggests an outage, and so lowers the lead of the successes.
         """
         # If no other suspect waits in this process, a new outage may begin, and earlier successes prove nothing.
-        if len(self._elsewhere) == len(self.suspects):
+        if len(self._suspects_in_other_processes) == len(self.suspects):
             self._good_keys.clear()
             self._success_lead = min(self._success_lead, 0)
         suspect = self.suspects[key] = Suspect(since=self._tick)
@@ -177,7 +177,7 @@ class FaultRule:
         """
         server_up_tick = max(self.proven_since, self._outage_end_tick)
         due_keys = []
-        while self._awaiting_evidence and next(iter(self._awaiting_evidence.values())) < server_up_tick:
-            key, _ = self._awaiting_evidence.popitem(last=False)
+        while self._suspects_to_wake and next(iter(self._suspects_to_wake.values())) < server_up_tick:
+            key, _ = self._suspects_to_wake.popitem(last=False)
             due_keys.append(key)
         return due_keys

@@ -94,7 +94,7 @@ class Backlog(Progress):
         Without `has_gaps`, the batch ends before it would pass an unfinished record that is not ready, so that one
         commit can cover all of it.
         """
-        if not self.lines:  # the records are not sorted by key
+        if not self.lines:  # calls are serial and none has failed, so `ready` has all unstarted records, without gaps
             batch = self.ready[:size]
             del self.ready[:size]
             return batch

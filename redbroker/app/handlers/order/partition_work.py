@@ -290,8 +290,8 @@ class PartitionWork:
     def _update_waits(self, items: list[Item], not_done: NotDone, duration_ms: int) -> list[Item]:
         """Put back the records of a call that are not done, let the keys of failed ones wait, and return the others.
 
-        A record of a batch can be left without having failed. One that is done is at fault if it has left for a retry
-        or dead-letter topic after an error of `outage_on` that other calls did not have.
+        A record of a batch can be left without having failed. A record also counts as done if it has gone to a retry or
+        dead-letter topic. `is_at_fault` then says that its own data caused the error, so that it shows no outage.
         """
         failures = {failure.record.offset: failure for failure in not_done.failures}
         left_offsets = not_done.offsets
@@ -307,7 +307,7 @@ class PartitionWork:
         for item in left_items:
             if failure := failures.get(item.offset):
                 self._begin_wait(item, failure, duration_ms)
-        self.waiting.note_end(items)
+        self.waiting.note_end(items)  # last, because it chooses the next record to try from the state above
         return done_items
 
     def _choose_waiting(self, first_failed: Item) -> WaitingKeys | WaitingPartition:

@@ -163,13 +163,14 @@ class RedisPresenceLink:
         """Store in Redis that a member is alive, and return which other members of its group are absent.
 
         A member shows that it is alive by its subscription. If the master has lost that without a notice, it is ended
-        here, so that `hold` subscribes again. `suspect_ids` are members that the check must look at.
+        here, so that `hold` subscribes again. `suspect_ids` are members that may be absent. If a probe comes first,
+        the suspects that it finds replace them.
         """
         channel = self._presence.get_channel(group, member_id)
         subscription = self._subscriptions.get(channel)
         if subscription is None:
             return await self._presence.check(group, member_id, NO_HOLDER, suspect_ids)
-        holder = subscription.holder
+        holder = subscription.holder  # shared by the subscriptions of this group on one connection
         # After a recent check without absent members, a cheaper probe, which only reads, comes first. The era changes
         # when a living member has lost its connection. With the same era and no suspects, the last result still holds,
         # although its `has_peers` and `group_epoch` can be outdated.
