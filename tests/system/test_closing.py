@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = """
 import asyncio, itertools, sys, time
 import uvloop
+from redbroker.app.wiring.engine import EXTENSIONS
 from redbroker.base.background import cancel_and_wait
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot

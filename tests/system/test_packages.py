@@ -38,16 +38,26 @@ def test_the_two_packages_declare_the_same() -> None:
 
 
 def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
-    """Also inside functions. These modules work without the library, or name the command that installs it."""
+    """Also inside functions. These parts are loaded only with their library, work without it, or name its extra."""
     optional = {
+        "app/calls/django_connections.py": {"django"},
+        "app/calls/sentry_scopes.py": {"sentry_sdk"},
         "app/commands/processes.py": {"watchfiles"},
+        "app/hosting/django_setup.py": {"django"},
+        "app/loading.py": {"django"},
         "base/logs.py": {"structlog"},
         "django_tasks/__init__.py": {"django"},
         "django_tasks/backend.py": {"django"},
         "django_tasks/results.py": {"django"},
         "engine/memory/server.py": {"fakeredis", "lupa"},
+        "engine/redis/unmocked.py": {"redis"},
         "wire/codecs.py": {"isal"},
+        "features/jobs/app/schedule_log.py": {"django"},
         "features/mirror/source.py": {"confluent_kafka"},
+        "features/outbox/libpq.py": {"psycopg"},
+        "features/outbox/with_django": {"django", "psycopg_pool"},
+        "features/outbox/with_sqlalchemy": {"sqlalchemy"},
+        "features/schemas": {"confluent_kafka", "fastavro", "google", "jsonschema", "referencing"},
         "features/quorum/__main__.py": {"uvloop"},
         "features/tier/bucket.py": {"obstore"},
         "pytest_plugin.py": {"pytest"},
@@ -57,7 +67,7 @@ def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
     names = {re.split("[>;]", each)[0].replace("-", "_") for each in THIN["project"]["dependencies"]}
     known = {*names, "re2", "pydantic_core", "redbroker", *sys.stdlib_module_names}
     known |= {"msgspec", "opentelemetry", "asgiref"}  # only if the program uses them
-    found = {}
+    found: dict[str, set[str]] = {}
     for path in (ROOT / "redbroker").rglob("*.py"):
         inside = path.relative_to(ROOT / "redbroker")
         if inside.parts[0] not in ("broker", "cli", "console"):
@@ -65,7 +75,8 @@ def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
                 r"^ *(?:from (\w+)[\w.]* import |import (\w+)[\w.]*(?:$| as |  #))", path.read_text(), re.M
             )
             if others := {"".join(each) for each in lines} - known:
-                found[inside.as_posix()] = others
+                part = inside.parent if inside.parent.as_posix() in optional else inside
+                found.setdefault(part.as_posix(), set()).update(others)
     assert found == optional
 
 
