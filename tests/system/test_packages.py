@@ -110,3 +110,10 @@ app.stream("clicks")
 assert "redbroker.features.streams.app.runner" in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize("library", ["redis", "fakeredis", "lupa"])
+def test_a_missing_library_of_app_test_names_its_extra(library: str) -> None:
+    program = f"import sys; sys.modules[{library!r}] = None; from redbroker import RedBroker; RedBroker().test()"
+    errors = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True).stderr
+    assert errors.splitlines()[-1].startswith("ImportError: app.test() needs further packages")

@@ -24,12 +24,13 @@ from typing import Any, NamedTuple
 import orjson
 
 from redbroker.base.errors import format_install_advice
-from redbroker.engine.redis.unmocked import real_redis_py
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Argument
 
 try:
     from lupa import lua51
+
+    from redbroker.engine.redis.unmocked import real_redis_py
 
     with real_redis_py():
         import fakeredis
