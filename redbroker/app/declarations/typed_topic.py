@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
 
 from redbroker.app.declarations.result_keys import describe_key_mismatch
-from redbroker.app.retries import NEVER, Retry
+from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingTopic
 from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.app.topics.declared import get_topic_name
@@ -246,7 +246,7 @@ class TypedTopic[K = bytes, V = bytes]:
     ) -> handlers.EventGroup:
         """Declare a consumer group with a handler for each type of event in this topic. Add handlers with its `on`.
 
-        billing = orders.group("billing", dlq="orders.dlq")
+        billing = orders.group("billing")
 
         @billing.on(Paid)
         async def bill(event: Paid) -> None: ...
@@ -312,9 +312,9 @@ class TypedTopic[K = bytes, V = bytes]:
         parallel_by_key: int = 1,
         concurrency: int | None = None,
         timeout_s: Duration | None = None,
-        retry: Retry = NEVER,
+        retry: Retry | None = None,
         dlq: str | None = None,
-        delivery_limit: int = 5,
+        delivery_limit: int | None = None,
         fast_recovery: bool = False,
         undecodable: handlers.Undecodable | None = None,
         to: str | TypedTopic[Any, Any] | None = None,
@@ -328,29 +328,33 @@ class TypedTopic[K = bytes, V = bytes]:
     ) -> Callable[[H], H]:
         """Return a decorator that registers a handler for this topic's records.
 
-        @orders.subscribe(group="billing", retry=Retry(attempts=5), dlq="orders.dlq")
+        @orders.subscribe(group="billing")
         async def bill(order: Order, ctx: Context) -> None: ...
 
-        The handler is called with the value of each record, and with a `Context` if it has a parameter for one.
+        The handler is called with the value of each record, and with a `Context` if it has a parameter for one. If it
+        raises, the record is tried again until it succeeds. Later records with its key wait, and all others go on.
 
         group            the consumer group. Its processes share the partitions; each group gets every record
         formerly         the last name of the group, after you have changed `group`. It takes over the offsets, retries,
                          dead letters and inbox rows of that name, as soon as no process reads this topic under it.
                          See docs/guides/groups.md
         parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order,
-                         except for retries
+                         except for keys that wait
         concurrency      handlers that run at once over all partitions of this process. Default: 16, or
                          `parallel_by_key` if that is larger
         timeout_s        time limit of a handler. After it, the handler is cancelled and fails with a TimeoutError.
                          If it catches the CancelledError and returns, that counts as a success
-        retry            when to handle a failed record again. Default: never
-        dlq              the dead-letter topic for a record whose last attempt fails. Without one, that stops the app
-        undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`. With
-                         `Retry(attempts=None)`, such a record is retried by default
-        delivery_limit   a record goes to the `dlq` after so many members in a row died or lost its partition
+        retry            when to handle a failed record again, and how often. Default: until it succeeds, after 1 s and
+                         then twice as long each time, up to five minutes. With `dlq`: never
+        dlq              the topic for dead letters. With it, a record that fails becomes one, after the attempts of
+                         `retry`. Default: `GROUP.dlq`, which is created when it is first needed
+        undecodable      for a record that cannot be decoded: `raise` (it waits for a fix), `skip` (counted) or
+                         `dead-letter`. Default: `dead-letter` if the attempts are limited, otherwise `raise`
+        delivery_limit   a record becomes a dead letter after so many members in a row died or lost its partition.
+                         Default: 5 with `dlq`, otherwise no limit
         fast_recovery    handle a backlog after a kill at almost the usual rate. In return, a record that kills its
-                         process may kill one more before it goes to the `dlq`. It needs `exactly_once` and `dlq`, and
-                         cannot be combined with `batch`
+                         process may kill one more before it becomes a dead letter. It needs `exactly_once`, and `dlq`
+                         or `delivery_limit`. It cannot be combined with `batch`
         to               topic for the handler's results, or its name. They get the key of their record. None as a
                          result sends nothing. With a topic, type checkers report a wrong result
         drain_s          time limit for running handlers when a partition is revoked or the app stops. Then they are
@@ -380,14 +384,13 @@ class TypedTopic[K = bytes, V = bytes]:
           may have no keys, so the start only warns of types that differ. It raises if one of the topics is compacted.
         - After `timeout_s`, a thread continues during the next attempt. With 200 such threads, the app stops.
         - For a damaged batch, the dead letter contains the whole batch.
-        - If a retry or dead letter is rejected, the app stops with this error. If a handler raises KeyboardInterrupt,
-          the process ends. In both cases, the record is not committed.
+        - If a handler raises KeyboardInterrupt, the process ends, and the record is not committed.
         - If a partition has moved while this process was blocked, its handler is cancelled, and its commit is rejected.
           The log names the cause. No other record starts until the group has responded.
-        - After a process has died, the records that it had run one at a time, to find the one that kills it. The app
-          commits before each of the next 1,000 records of the partition, or 11,000 with `keep_order`. That is several
-          times slower. With `fast_recovery`, a backlog of quick records shares one such commit. If one of them kills
-          the process, they run one at a time, and only then does `delivery_limit` count.
+        - With a `delivery_limit`, the records of a process that has died run one at a time, to find the one that kills
+          it. The app commits before each of the next 1,000 records of the partition. That is several times slower.
+          With `fast_recovery`, a backlog of quick records shares one such commit. If one of them kills the process,
+          they run one at a time, and only then does `delivery_limit` count.
         """
         options = handlers.SubscribeOptions(
             formerly=formerly,

@@ -9,7 +9,6 @@ from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.read_limits import ReadLimits
 from redbroker.app.handlers.start.group_start import GroupStart
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.base.progress import STALLED_S, DueStep
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.consumer import Consumer
@@ -83,11 +82,9 @@ class DueSteps:
         return steps
 
     def _find_partitions_reported_elsewhere(self) -> set[TopicPartition]:
-        """Return the partitions whose wait has a report of its own: an outage, or keys that wait for a fix.
+        """Return the partitions whose wait has a report of its own: an outage, or keys that wait after a failure.
 
-        Keys wait for a fix if they have very many attempts. But a partition that they keep from being read is stalled.
+        But a partition that such keys keep from being read is stalled.
         """
-        partitions = self._executor.outage_partitions
-        if self._subscription.options["retry"].attempts > USUAL_ATTEMPTS_MAX:
-            partitions |= self._executor.get_backlogs_after_failure().keys() - self._read_limits.reached
-        return partitions
+        with_waiting_keys = self._executor.get_backlogs_after_failure().keys() - self._read_limits.reached
+        return self._executor.outage_partitions | with_waiting_keys

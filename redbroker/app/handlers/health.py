@@ -79,6 +79,6 @@ class SubscriptionHealth:
     def measure_retrying_s(self) -> float:
         """Return how long ago the oldest waiting record has first failed, if its attempts are limited; otherwise 0."""
         retried = [key for key in self._executor.list_waiting(limit=1) if key.attempts]
-        if not retried or self._subscription.options["retry"].attempts == UNLIMITED_ATTEMPTS:
+        if not retried or self._subscription.retry.attempts == UNLIMITED_ATTEMPTS:
             return 0.0
         return (self._clock.now_ms() - retried[0].since_ms) / 1000

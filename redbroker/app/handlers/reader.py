@@ -66,7 +66,7 @@ class RecordReader:
         self._resent_events = resent_events
         self._reset_limits = reset_limits
         self._buffer = buffer
-        self._due_times = DueTimes(consumer, subscription.options["retry"], clock)
+        self._due_times = DueTimes(consumer, subscription.retry, clock)
         self._poll_records_max = max(consumer.config.max_poll_records, subscription.batch or 1)
         self._last_poll: list[ConsumerRecord] = []
         self._dropped_partitions: set[TopicPartition] = set()

@@ -350,12 +350,12 @@ class SubscriptionRunner(Runner):
         records after their offset, deliveries must be counted that far ahead.
         """
         subscription = self.subscription
-        is_ahead_without_notes = subscription.options["retry"].keep_order and not _writes_notes(subscription)
+        is_ahead_without_notes = subscription.retry.keep_order and not _writes_notes(subscription)
         return SubscriptionCommits(
             self.consumer,
             lambda: self.reader.find_committable_offsets(),
             redelivery_lock,
-            counts_deliveries=subscription.dlq is not None,
+            counts_deliveries=subscription.delivery_limit is not None,
             fast_recovery=subscription.options["fast_recovery"],
             buffer=self.buffer,
             batch=subscription.batch or 1,
@@ -389,7 +389,7 @@ class SubscriptionRunner(Runner):
             batch=batch_size,
             batch_wait_ms=subscription.batch_wait_ms or 0,
             batch_has_gaps=self.buffer is None,  # the results of a batch are stored together
-            keeps_order=subscription.options["retry"].keep_order,
+            keeps_order=bool(subscription.retry.keep_order),
         )
         return Executor(
             self._handle,

@@ -10,7 +10,7 @@ from redbroker.app.config import SubscriptionConfig
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.handlers.event_group import EventGroup as EventGroup
 from redbroker.app.handlers.handler_inbox import HandlerInbox as HandlerInbox
-from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, Retry
+from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, Retry, choose_handler_retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, check_whole_number
@@ -24,6 +24,8 @@ from redbroker.engine.metadata.topic import check_topic_argument
 Undecodable = Literal["raise", "skip", "dead-letter"]
 CONCURRENCY_MAX = 1_000
 BATCH_MAX = 10_000
+DELIVERY_LIMIT = 5
+"""Default of `delivery_limit` for a handler with `dlq`."""
 
 
 class CommonOptions(TypedDict, total=False):
@@ -38,9 +40,9 @@ class CommonOptions(TypedDict, total=False):
     parallel_by_key: int
     concurrency: int | None
     timeout_s: Duration | None
-    retry: Retry
+    retry: Retry | None
     dlq: str | None
-    delivery_limit: int
+    delivery_limit: int | None
     fast_recovery: bool
     undecodable: Undecodable | None
     drain_s: Duration
@@ -94,6 +96,8 @@ class Subscription:
         self.batch = self._check_batch(batch)
         self.check_handler()
         self._check_retry_and_dlq()
+        self.retry = choose_handler_retry(options["retry"], has_dlq=self.dlq is not None)
+        """The policy that is in effect. Unlike the option, it leaves neither `attempts` nor `keep_order` open."""
         self._check_fast_recovery()
         self._check_inbox()
         self._check_settings()
@@ -111,12 +115,10 @@ class Subscription:
         self.other_groups.append(group)
 
     def _check_undecodable(self) -> None:
-        """Raise if `undecodable` is no known policy, or needs a dead-letter topic that is missing."""
+        """Raise if `undecodable` is no known policy."""
         undecodable = self.options["undecodable"]
         if undecodable not in (None, "raise", "skip", "dead-letter"):
             raise ValueError(f"undecodable = {undecodable!r} is wrong: raise, skip or dead-letter.")
-        if undecodable == "dead-letter" and self.dlq is None:
-            raise ValueError("undecodable = 'dead-letter' needs dlq: the name of the dead-letter topic.")
 
     def _check_names(self) -> None:
         """Raise if the name of the group, or of the topic `dlq` or `to`, is invalid."""
@@ -140,7 +142,7 @@ class Subscription:
         for name, limit in (("parallel_by_key", parallel_by_key), ("concurrency", concurrency)):
             if limit is not None and not 1 <= limit <= CONCURRENCY_MAX:
                 raise ValueError(f"{name} = {limit} is wrong: 1 to {CONCURRENCY_MAX}.")
-        if delivery_limit < 1:
+        if delivery_limit is not None and delivery_limit < 1:
             raise ValueError(f"delivery_limit = {delivery_limit} is wrong: 1 or more.")
 
     def _check_batch(self, batch: int | None) -> int | None:
@@ -162,21 +164,10 @@ class Subscription:
         return batch_size
 
     def _check_retry_and_dlq(self) -> None:
-        """Raise if `retry` does not fit the other options, or if `dlq` is the topic itself."""
+        """Raise if `retry` is no `Retry`, or if `dlq` is the topic itself."""
         retry = self.options["retry"]
-        if not isinstance(retry, Retry):
+        if not isinstance(retry, Retry | None):
             raise TypeError(f"retry = {retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
-        if retry.attempts > USUAL_ATTEMPTS_MAX and not retry.keep_order:
-            raise ValueError(
-                f"A handler can have at most {USUAL_ATTEMPTS_MAX} attempts, because each needs a retry topic. Fix: add"
-                " keep_order=True, so that the record waits in its place, or wait for a server that is away with"
-                " Retry(outage_on=…)."
-            )
-        if retry.keep_order and self.batch is not None:
-            raise ValueError(
-                "batch and Retry(keep_order=True) cannot be combined: when a record fails, the same call has handled"
-                " later records with its key. Fix: replace batch with parallel_by_key, or remove keep_order."
-            )
         if self.dlq == self.topic.name:
             raise ValueError(
                 f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."
@@ -186,11 +177,12 @@ class Subscription:
         """Raise if `fast_recovery` is set, but does not fit the other options."""
         if not self.options["fast_recovery"]:
             return
-        if not self.options["exactly_once"] or self.dlq is None or self.batch is not None:
+        if not self.options["exactly_once"] or self.delivery_limit is None or self.batch is not None:
             raise ValueError(
-                "fast_recovery has an effect only with exactly_once and dlq, and without batch. Fix: remove it."
+                "fast_recovery has an effect only with exactly_once, with dlq or delivery_limit, and without batch."
+                " Fix: remove it."
             )
-        if self.options["delivery_limit"] == 1:
+        if self.delivery_limit == 1:
             raise ValueError(
                 "fast_recovery and delivery_limit=1 cannot be combined: each further process that dies makes dead"
                 " letters of all records that run in it. Fix: raise delivery_limit, or remove fast_recovery."
@@ -246,8 +238,32 @@ class Subscription:
 
     @property
     def dlq(self) -> str | None:
-        """The name of the dead-letter topic, if there is one."""
+        """The dead-letter topic that the program has named, if it has."""
         return self.options["dlq"]
+
+    @property
+    def dead_letter_topic(self) -> str:
+        """The topic for its dead letters: `dlq`, or else the group's own."""
+        return self.dlq or f"{re.sub(r'[^A-Za-z0-9._-]+', '-', self.group)[:200]}.dlq"
+
+    @property
+    def makes_dead_letters(self) -> bool:
+        """Whether a failed record can become a dead letter without an operator."""
+        return self.dlq is not None or self.has_limited_attempts
+
+    @property
+    def has_limited_attempts(self) -> bool:
+        """Whether a record that keeps failing has a last attempt."""
+        return self.retry.attempts != UNLIMITED_ATTEMPTS
+
+    @property
+    def delivery_limit(self) -> int | None:
+        """After how many deaths of members a record becomes a dead letter. None: never.
+
+        The record may be innocent, as in a crash loop, so the program must ask for that, or give `dlq`.
+        """
+        default = None if self.dlq is None else DELIVERY_LIMIT
+        return self.options["delivery_limit"] or default
 
     @property
     def formerly(self) -> str | None:
@@ -272,31 +288,46 @@ class Subscription:
 
     @property
     def undecodable_policy(self) -> Undecodable:
-        """What to do with a record that cannot be decoded. Default: `dead-letter` with a `dlq`, otherwise `raise`."""
-        default: Undecodable = "raise" if self.dlq is None else "dead-letter"
+        """What to do with a record that cannot be decoded.
+
+        By default, it is a dead letter if attempts are limited, because no further one would decode it. Otherwise it
+        waits for a fix like any failed record, which is called `raise`: the deployed type may be what is wrong.
+        """
+        default: Undecodable = "dead-letter" if self.has_limited_attempts else "raise"
         return self.options["undecodable"] or default
 
     @property
-    def retries_undecodable(self) -> bool:
-        """Whether a record that cannot be decoded waits for a fix, too: the deployed type may be what is wrong."""
-        return self.options["retry"].attempts == UNLIMITED_ATTEMPTS and self.options["undecodable"] is None
+    def orders_keyless(self) -> bool:
+        """Whether records without a key wait behind a failed one without a key.
+
+        With limited attempts, the program puts later records before their order, unless it has written `keep_order`.
+        """
+        if not self.retry.keep_order or self.options["parallel_by_key"] > 1:
+            return False
+        return not self.has_limited_attempts or self._has_written_keep_order
 
     @property
     def has_dependent_keys(self) -> bool:
         """Whether an event may need an earlier one with another key.
 
-        That is assumed in an `EventGroup`, unless `parallel_by_key` or `keep_order` lets keys overtake each other.
+        That is assumed in an `EventGroup`, unless `parallel_by_key` or `keep_order=True` says that only keys matter.
         """
-        has_independent_keys = self.options["parallel_by_key"] > 1 or self.options["retry"].keep_order
+        has_independent_keys = self.options["parallel_by_key"] > 1 or self._has_written_keep_order
         return isinstance(self.handler, EventGroup) and not has_independent_keys
 
     @property
+    def _has_written_keep_order(self) -> bool:
+        given_retry = self.options["retry"]
+        return given_retry is not None and given_retry.keep_order is True
+
+    @property
     def retry_topics(self) -> list[str]:
-        """The names of the retry topics: one for each attempt except the last, and none with `keep_order`."""
-        retry = self.options["retry"]
-        if retry.keep_order:
-            return []
-        return [choose_retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, retry.attempts)]
+        """The names of the retry topics that it writes: none, except with `keep_order=False`.
+
+        Then each attempt but the last has one, up to `USUAL_ATTEMPTS_MAX`. Later attempts share the last topic.
+        """
+        count = 0 if self.retry.keep_order else min(self.retry.attempts - 1, USUAL_ATTEMPTS_MAX)
+        return [choose_retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, count + 1)]
 
     @property
     def fallback_retry_topics(self) -> dict[str, str]:

@@ -363,7 +363,7 @@ class BatchProcessor(Processor):
 
     def _becomes_dead_letter(self, failure: FailedRecord) -> bool:
         """Return whether a failed record has no further attempt, and there is a dead-letter topic for it."""
-        return self._subscription.dlq is not None and not self._failed_attempts.has_next_attempt(failure)
+        return not self._failed_attempts.has_next_attempt(failure)
 
     async def _retry_or_collect(self, failures: list[FailedRecord], dead_letters: list[FailedRecord]) -> None:
         """Add the failed records that become dead letters to `dead_letters`, and retry the others."""
@@ -388,12 +388,6 @@ class BatchProcessor(Processor):
                 await self._failed_attempts.retry_or_give_up(failure, logged_count=logged_count)
 
         await self._confirm_session()
-        if subscription.dlq is None:
-            # Without a dead-letter topic, `retry` raises for a record that has no attempt left, which stops the app.
-            # Let it raise before any retry is stored. Otherwise each restart would store those retries again.
-            for failure in failures:
-                if not subscription.options["retry"].again(failure.attempt, failure.error):
-                    await retry(failure)
         # Error trackers report an exception object only once, so each further record gets a copy of its error.
         first, *others = failures
         others = [failure._replace(error=_copy_error(failure.error)) for failure in others]

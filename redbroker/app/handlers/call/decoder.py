@@ -56,12 +56,12 @@ class RecordDecoder:
         """Return the handler for a record, and the record with the types of its topic.
 
         Return None if the record is done without a handler: it is undecodable and was skipped or made a dead letter,
-        it is a retry of another group, or its type has no handler. With `undecodable="raise"`, raise instead.
+        it is a retry of another group, or its type has no handler.
         Raises `NotDone` if an undecodable record must wait for its next attempt.
         """
         topic = self._subscription.topic
         if isinstance(record.value, BrokenBatchError):  # it stands for a whole stored batch that is corrupt
-            await self._handle_undecodable(record._replace(value=record.value.batch), record.value)
+            await self._handle_undecodable(record, record.value)
             return None
         is_retry = record.topic != topic.name
         if is_retry and self._subscription.is_other_group(parse_history(record).group):  # groups may share its topic
@@ -69,30 +69,28 @@ class RecordDecoder:
         try:
             event_type, decoded = decode_with_type(self._subscription, record)
         except Exception as error:
-            if self._subscription.retries_undecodable:  # attempts are unlimited, so it waits for a fix of the code
-                await self._retry_undecodable(record, error)
-            else:
-                await self._handle_undecodable(record, error)
             record_error(span, error)
+            await self._handle_undecodable(record, error)
             return None
         if event_type in self._handlers:
             return self._handlers[event_type], decoded
         self._skip_unhandled(event_type, record)
         return None
 
-    async def _retry_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
-        """Treat a record that cannot be decoded as one whose handler has failed. Raises `NotDone` if it must wait."""
+    async def _wait_for_fix(self, record: ConsumerRecord, error: Exception) -> None:
+        """Raise `NotDone` for a record that cannot be decoded, so that it waits, unless an operator has given it up."""
         attempt = find_earlier_attempts(record, self._subscription.topic.name).attempts + 1
-        failure = await self._failed_attempts.retry_or_give_up(FailedRecord(record, attempt, error))
-        if failure is not None:
-            raise NotDone([failure]) from None
+        failure = await self._failed_attempts.wait_for_fix(FailedRecord(record, attempt, error))
+        if failure is None:
+            return
+        raise NotDone([failure]) from None
 
     async def _handle_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
-        """Do what the option `undecodable` says: raise the error, make the record a dead letter, or skip it."""
+        """Do what the option `undecodable` says: let the record wait, make it a dead letter, or skip it."""
         policy = self._subscription.undecodable_policy
         if policy == "raise":
-            error.add_note("To skip such records or send them to a dead-letter topic, set subscribe(undecodable=...).")
-            raise error
+            await self._wait_for_fix(record, error)
+            return
         error.__traceback__ = None  # it contains none of the user's code
         self._chain.note_failure(record, error)
         if policy == "dead-letter":

@@ -1,7 +1,7 @@
 """Decides what becomes of a record whose attempt has failed, and carries that out.
 
-    it has another attempt ──► with `keep_order`, it waits in its place; otherwise a copy goes to a retry topic
-    it has none ──► a copy goes to the dead-letter topic; without one, its error stops the subscription
+    it has another attempt ──► it waits in its place; with `keep_order=False`, a copy goes to a retry topic instead
+    it has none ──► a copy goes to the dead-letter topic
 
 A failure that an outage explains uses no attempt, and does not come here: see `record_outages.py`.
 """
@@ -22,13 +22,14 @@ from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import UNLIMITED_ATTEMPTS
+from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Sender
 from redbroker.base.command_lines import format_command
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.retry_topics import choose_retry_topic
 from redbroker.base.types import TopicPartition, format_record_position
+from redbroker.client.errors import BrokenBatchError
 from redbroker.client.failure_headers import (
     AT_FAULT_HEADER,
     RetriedRecord,
@@ -70,7 +71,7 @@ class FailedAttempts:
         executor: Executor,
     ) -> None:
         self._subscription = subscription
-        self._retry = subscription.options["retry"]
+        self._retry = subscription.retry
         self._functions = functions
         self._chain = chain
         self._sender = sender
@@ -94,9 +95,9 @@ class FailedAttempts:
         is_last: bool = False,
         logged_count: int = 1,
     ) -> Failure | None:
-        """Give a failed record its next attempt, or else make it a dead letter, or else raise its error.
+        """Give a failed record its next attempt, or else make it a dead letter.
 
-        Return how the record must wait, if it has another attempt with `keep_order`. Otherwise it is done: return None.
+        Return how the record must wait in its place, or None if it is done.
 
         handler       the one that has failed, if that is known
         is_last       whether the record gets no further attempt, whatever the option `retry` says
@@ -106,7 +107,7 @@ class FailedAttempts:
         has_next_attempt = not is_last and self.has_next_attempt(failed)
         self._note_problem(failed, handler, has_next_attempt=has_next_attempt)
         if not has_next_attempt:
-            await self._give_up(failed)
+            await self.send_to_dlq(failed.record, failed.error)
             return None
         waiting = None
         if self._retry.keep_order:  # it waits in memory, and holds up the later records of its key
@@ -118,14 +119,25 @@ class FailedAttempts:
             self._log_retry(failed, logged_count)
         return waiting
 
+    async def wait_for_fix(self, failed: FailedRecord) -> Failure | None:
+        """Return how a record must wait in its place, whatever the option `retry` says; None if it is given up."""
+        if self._requested_records.is_given_up(failed.record):
+            return await self.retry_or_give_up(failed)
+        self._chain.note_failure(failed.record, failed.error)
+        self._note_problem(failed, None, has_next_attempt=True)
+        self._chain.counts.retried += 1
+        self._log_retry(failed, 1)
+        return self._describe_wait(failed)
+
     async def send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
-        assert self._subscription.dlq is not None
+        if isinstance(record.value, BrokenBatchError):  # it stands for a whole stored batch that is corrupt
+            record = record._replace(value=record.value.batch)
         source = self._subscription.topic.name
         history = find_earlier_attempts(record, source)
         await send_to_dlq(
             self._choose_sender(record),
-            self._subscription.dlq,
+            self._subscription.dead_letter_topic,
             record,
             error,
             group=self._subscription.group,
@@ -145,17 +157,6 @@ class FailedAttempts:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    async def _give_up(self, failed: FailedRecord) -> None:
-        """Make a record without a further attempt a dead letter. Without `dlq`, raise its error instead."""
-        if self._subscription.dlq is None:
-            log.warning(
-                "%s has failed for the last time, so its subscription stops at it. To continue after such failures, set"
-                " dlq.",
-                self.format_origin(failed.record),
-            )
-            raise failed.error
-        await self.send_to_dlq(failed.record, failed.error)
-
     def _describe_wait(self, failed: FailedRecord) -> Failure:
         """Return how a record waits in memory for its next attempt. It gets the headers that a retry would have."""
         headers = self._build_retry_headers(failed)
@@ -174,7 +175,8 @@ class FailedAttempts:
         subscription = self._subscription
         headers = self._build_retry_headers(failed)
         existing_topics = self._sender.engine.topics.all()
-        topic = choose_retry_topic(subscription.topic.name, subscription.group, failed.attempt, existing_topics)
+        number = min(failed.attempt, USUAL_ATTEMPTS_MAX)
+        topic = choose_retry_topic(subscription.topic.name, subscription.group, number, existing_topics)
         await send_copy(self._choose_sender(record), topic, record, headers, self.format_origin(record))
         self._requested_records.note_sent_away(record, "failed")  # for an operator who has asked to try it now
 

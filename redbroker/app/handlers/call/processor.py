@@ -1,12 +1,11 @@
 """What the handling of single records and of batches have in common.
 
     decode ──► handler returns ──► send the result to `to`
-       │          └── raises ──► retry topic, or dead-letter topic, or stop the app
-       └── fails ──► `undecodable`: dead-letter topic, skip, or stop the app
+       │          └── raises ──► it waits, or goes to a retry topic or the dead-letter topic
+       └── fails ──► `undecodable`: it waits, is skipped, or goes to the dead-letter topic
 
-A record is done when its handler has returned, or when its copy is stored in a retry or dead-letter topic. If neither
-is configured, or the copy cannot be stored, `process` raises: the subscription stops and does not commit the record.
-If the record must wait in its place, for an outage or with `keep_order`, `process` raises `NotDone`.
+A record is done when its handler has returned, or when its copy is stored in a retry or dead-letter topic. If the
+record must wait in its place, for its next attempt or for an outage to end, `process` raises `NotDone`.
 """
 
 from abc import ABC, abstractmethod
@@ -95,7 +94,8 @@ class Processor(ABC):
         The previous owner of the partition has died, so this record may be one that kills its process.
         """
         partition = TopicPartition(record.topic, record.partition)
-        limit = self._subscription.options["delivery_limit"]
+        limit = self._subscription.delivery_limit
+        assert limit is not None  # otherwise no delivery is counted
         async with self._commits.count_delivery(partition, record.offset, limit) as may_deliver:
             if may_deliver:
                 await self._deliver(record, span)

@@ -31,9 +31,9 @@ class RecordOutages:
         self._requested_records = requested_records
         self._is_trial = is_trial
         self._topic = subscription.topic.name
-        self._retry = subscription.options["retry"]
+        self._retry = subscription.retry
         self._uses_database = subscription.options["inbox"] is not None
-        self._orders_keyless = self._retry.keep_order and subscription.options["parallel_by_key"] <= 1
+        self._orders_keyless = subscription.orders_keyless
         self._watch = watch
         self.begin_call = watch.begin_call
         self.format_hint = watch.format_hint
@@ -41,8 +41,8 @@ class RecordOutages:
     def choose_key(self, record: ConsumerRecord) -> Key:
         """Return the key by which the executor orders a record: records with equal keys run one after the other.
 
-        A record without a key gets its offset, so it waits for no other. But with `keep_order` and without
-        `parallel_by_key`, all such records share the key None.
+        A record without a key gets its offset, so it waits for no other. But if the subscription orders such
+        records, they share the key None.
         """
         return record.offset if record.key is None and not self._orders_keyless else record.key
 

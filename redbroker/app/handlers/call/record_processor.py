@@ -160,7 +160,7 @@ class RecordProcessor(Processor):
         error = results.find_error(rejected)
         assert error is not None
         subscription = self._subscription
-        keeps_order = subscription.options["retry"].keep_order
+        keeps_order = bool(subscription.retry.keep_order)
         self._buffer.begin(record)  # drops its results
         with LogFields(describe_record, record, subscription.topic.name, subscription.group):
             await self._failed_attempts.retry_or_give_up(FailedRecord(record, attempt, error), is_last=keeps_order)

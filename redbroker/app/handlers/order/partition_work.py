@@ -297,8 +297,12 @@ class PartitionWork:
         left_offsets = not_done.offsets
         done_items = [item for item in items if item.offset not in left_offsets]
         left_items = [item for item in items if item.offset in left_offsets]
+        is_outage = all(failure.outcome is not FailureOutcome.COUNTS for failure in not_done.failures)
+        if not is_outage and isinstance(self.waiting, WaitingPartition):  # it may wait for days, so only with its key
+            for key in list(self.backlog.held_keys):
+                self.backlog.let_go(key)
         if left_items and not self.backlog.held_keys:  # no key waits yet: decide whether keys or the partition wait
-            self.waiting = self._choose_waiting(left_items[0])
+            self.waiting = self._choose_waiting(left_items[0], is_outage=is_outage)
         for item in left_items:
             self.backlog.put_back(item)
             self._batch_size = 1  # so that a record which is at fault soon fails alone
@@ -310,13 +314,13 @@ class PartitionWork:
         self.waiting.note_end(items)  # last, because it chooses the next record to try from the state above
         return done_items
 
-    def _choose_waiting(self, first_failed: Item) -> WaitingKeys | WaitingPartition:
+    def _choose_waiting(self, first_failed: Item, *, is_outage: bool) -> WaitingKeys | WaitingPartition:
         """Return the rule for what runs after this failure: the whole partition waits, or only the keys that fail.
 
         `WaitingKeys` has its own rule for records without a key. The present object stays if it is of the right kind.
         A change begins with a new object, because the one that was replaced has not seen its records end.
         """
-        blocks_partition = self._orders_all_keys and first_failed.record.key is not None
+        blocks_partition = is_outage and self._orders_all_keys and first_failed.record.key is not None
         if blocks_partition == isinstance(self.waiting, WaitingPartition):
             return self.waiting
         if blocks_partition:
