@@ -135,7 +135,7 @@ async def test_a_dead_letter_topic_accepts_the_largest_records_or_a_warning_is_l
     wide = app.topic("wide", partitions=5, configs={"max.message.bytes": 2_000_000})
     narrow = app.topic("narrow", partitions=2)
     for each in (narrow, wide):
-        each.subscribe(group="g", dlq="dead", retry=Retry(attempts=2))(lambda value: None)
+        each.subscribe(group="g", dlq="dead", retry=Retry(attempts=2, keep_order=False))(lambda value: None)
     async with app:
         topics = app.connection.engine.topics
         made = {name: topics.get(name) for name in ("dead", "wide.g.retry-1", "narrow.g.retry-1")}
@@ -153,7 +153,7 @@ async def test_deleted_topics_are_created_again_as_declared(valkey: Server) -> N
     app = RedBroker(valkey.url)
     work = app.topic("work", value=str, partitions=3, configs={"retention.ms": 1_000_000})
 
-    @work.subscribe(group="g", dlq="dead", retry=Retry(attempts=2, backoff_s=0))
+    @work.subscribe(group="g", dlq="dead", retry=Retry(attempts=2, backoff_s=0, keep_order=False))
     async def handle(text: str) -> None:
         raise ValueError("always")
 

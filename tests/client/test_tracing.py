@@ -59,7 +59,7 @@ def service() -> RedBroker:
     app = RedBroker("redis://nowhere.invalid:1")
 
     @app.topic("orders", value=str, partitions=1).subscribe(
-        group="billing", retry=Retry(attempts=2, backoff_s=1), dlq="dead", to="invoices"
+        group="billing", retry=Retry(attempts=2, backoff_s=1, keep_order=False), dlq="dead", to="invoices"
     )
     async def bill(order: str, ctx: Context) -> str:
         if order == "late" and ctx.attempt == 1:

@@ -25,7 +25,7 @@ class Service:
         for number in range(topics):
             topic = self.app.topic(f"{name}.events{number}", value=str, partitions=PARTITIONS)
             group = name if one_group else f"{name}-{number}"
-            topic.subscribe(group=group, retry=Retry(), dlq=f"{topic.name}.dlq")(self.handle)
+            topic.subscribe(group=group, retry=Retry(keep_order=False), dlq=f"{topic.name}.dlq")(self.handle)
             self.topics.append(topic)
 
     async def handle(self, event: str) -> None:

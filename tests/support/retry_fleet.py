@@ -1,4 +1,4 @@
-"""The topics and commits of handlers with `Retry()` and `dlq=` that have never failed."""
+"""The topics and commits of handlers with `keep_order=False` and `dlq=` that have never failed."""
 
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit

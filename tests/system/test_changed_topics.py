@@ -78,7 +78,7 @@ async def test_a_deleted_retry_topic_is_an_error_with_its_records(url: str, capl
     app = RedBroker(url)
     orders = app.topic("orders", value=str, partitions=1)
 
-    @orders.subscribe(group="g", retry=Retry(attempts=2, backoff_s=300), dlq="dead")
+    @orders.subscribe(group="g", retry=Retry(attempts=2, backoff_s=300, keep_order=False), dlq="dead")
     async def handle(order: str) -> None:
         raise ValueError(order)
 

@@ -37,7 +37,7 @@ COMMANDS_PER_NEIGHBOUR = {
 
 
 async def add_service(connection: Connection, *, topic: str, group: str, queue: str) -> None:
-    """Store what a service with `Retry()`, `dlq=` and a queue has if nothing has ever failed."""
+    """Store what a service with retry topics, `dlq=` and a queue has if nothing has ever failed."""
     retry_topics = [choose_retry_topic(topic, group, attempt) for attempt in range(1, 5)]
     for name in (topic, f"{topic}.dlq", *retry_topics):
         await connection.engine.topics.create(name, PARTITIONS)

@@ -63,7 +63,7 @@ async def test_a_running_service_is_denied_nothing(
         mails = app.queue("a.mails", value=int)
         mailed = []
 
-        @items.subscribe(group="a.prices", retry=Retry(attempts=2, backoff_s=0.1), dlq="a.dlq")
+        @items.subscribe(group="a.prices", retry=Retry(attempts=2, backoff_s=0.1, keep_order=False), dlq="a.dlq")
         async def update(item: int, ctx: Context) -> None:
             assert ctx.attempt > 1
             await mails.send(item)

@@ -181,7 +181,9 @@ async def test_new_retries_at_the_offsets_of_lost_ones_are_not_deleted(
     app = RedBroker(connection)
     attempts: Counter[str] = Counter()
 
-    @app.topic("orders", value=str, partitions=1).subscribe(group="billing", retry=Retry(attempts=2, backoff_s=3))
+    @app.topic("orders", value=str, partitions=1).subscribe(
+        group="billing", retry=Retry(attempts=2, backoff_s=3, keep_order=False)
+    )
     async def bill(order: str) -> None:
         attempts[order] += 1
         if attempts[order] == 1:

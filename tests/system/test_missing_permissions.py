@@ -31,7 +31,7 @@ def test_a_rename_names_the_permission_on_the_topic_of_its_retries(teams: Teams)
     app = RedBroker(teams.storage.url)
     calls = []
 
-    @app.topic("a.mails").subscribe(group="a.mailer", retry=Retry(attempts=2, backoff_s=300))
+    @app.topic("a.mails").subscribe(group="a.mailer", retry=Retry(attempts=2, backoff_s=300, keep_order=False))
     async def mail(value: bytes) -> None:
         calls.append(value)
         raise ConnectionError

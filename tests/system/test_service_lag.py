@@ -18,7 +18,10 @@ FOLLOWS_WITHIN_S = 6
 OPTIONS: dict[str, dict[str, Any]] = {
     "slow": {},
     "slow batches": {"batch": 10},
-    "retry topic": {"dlq": "orders.dlq", "retry": Retry(attempts=2, backoff_s=600, backoff_max_s=600)},
+    "retry topic": {
+        "dlq": "orders.dlq",
+        "retry": Retry(attempts=2, backoff_s=600, backoff_max_s=600, keep_order=False),
+    },
     "keep_order": {"dlq": "orders.dlq", "retry": Retry(attempts=2, backoff_s=600, backoff_max_s=600, keep_order=True)},
 }
 

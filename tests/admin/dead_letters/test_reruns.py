@@ -140,7 +140,7 @@ def test_a_service_on_the_topic_of_another_team_gets_a_topic_that_it_may_read(te
     group = f"a.shop{attempts}"
     create_with_record(teams, topic)
     succeed(teams.redis, f"acl add alice -o read --topic {topic}")
-    shop = Service(teams, topic, group, has_login=True, retry=Retry(attempts=attempts))
+    shop = Service(teams, topic, group, has_login=True, retry=Retry(attempts=attempts, keep_order=False))
     with running(shop.app):
         shop.wait_for_calls(1)
         # The owner of the topic may not write to the prefix of the group.

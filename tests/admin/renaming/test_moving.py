@@ -51,7 +51,7 @@ class Program:
 
     def build_app(self, group: str) -> RedBroker:
         app = RedBroker(self._url)
-        retry = Retry(attempts=self._attempts, backoff="fixed", backoff_s=BACKOFF_S)
+        retry = Retry(attempts=self._attempts, backoff="fixed", backoff_s=BACKOFF_S, keep_order=False)
 
         async def handle(value: list[int], ctx: Context) -> None:
             number, failure_count = value

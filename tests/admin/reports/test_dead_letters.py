@@ -57,7 +57,7 @@ async def dismiss(connection: Connection, topic: str, *offsets: int) -> None:
 async def test_real_failures_count_for_their_groups_and_retries_do_not(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     orders = app.topic("orders", value=int)
-    retry = Retry(attempts=2, backoff_s=0.01)
+    retry = Retry(attempts=2, backoff_s=0.01, keep_order=False)
 
     @orders.subscribe(group="billing", dlq="parked", retry=retry)
     async def bill(number: int) -> None:

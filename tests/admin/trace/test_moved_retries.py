@@ -32,7 +32,7 @@ class Shop:
 
     async def serve(self, group: str, *orders: str, error: type[Exception] | None = None, seconds: int = 10) -> None:
         app = RedBroker(self._url)
-        retry = Retry(2, backoff_s=200, on=(ValueError,))
+        retry = Retry(2, backoff_s=200, on=(ValueError,), keep_order=False)
 
         @app.topic("orders", value=str, partitions=1).subscribe(group=group, retry=retry, dlq="orders.dlq")
         async def bill(order: str) -> None:

@@ -49,7 +49,9 @@ async def test_only_the_jobs_that_were_emptied_are_cancelled(valkey: Server) -> 
 async def test_a_deleted_topic_with_failures_is_noted(valkey: Server, deleted_topic: str) -> None:
     app = build_mailer(valkey.url)
 
-    @app.topic("orders", value=str, partitions=1).subscribe(group="billing", retry=Retry(3, backoff_s=200))
+    @app.topic("orders", value=str, partitions=1).subscribe(
+        group="billing", retry=Retry(3, backoff_s=200, keep_order=False)
+    )
     async def bill(order: str) -> None:
         raise ValueError("no card")
 
@@ -100,7 +102,7 @@ async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
         await asyncio.sleep(0.01)  # a trace orders its lines by time
         await ctx.send(alerts, alert, key=ctx.key, headers=ctx.headers)
 
-    @alerts.subscribe(group="pager", retry=Retry(attempts, backoff_s=200), dlq="alerts.dlq")
+    @alerts.subscribe(group="pager", retry=Retry(attempts, backoff_s=200, keep_order=False), dlq="alerts.dlq")
     async def page(text: str) -> None:
         raise ValueError("no phone")
 

@@ -16,7 +16,7 @@ async def test_a_context_has_attempt_origin_and_headers_and_sends() -> None:
     seen = []
     work = app.topic("work", key=str, value=int, partitions=1)
 
-    @work.subscribe(group="g", retry=Retry(attempts=2, backoff_s=1))
+    @work.subscribe(group="g", retry=Retry(attempts=2, backoff_s=1, keep_order=False))
     async def handle(number: int, ctx: Context) -> None:
         seen.append((ctx.attempt, ctx.record.topic, ctx.record.value, ctx.origin.topic, ctx.key, ctx.group))
         assert dict(ctx.headers)["trace"] == b"7f"

@@ -363,7 +363,7 @@ def test_the_recipe_for_a_rename_works_in_a_dataclass(services: Services) -> Non
 
 def test_retries_are_decoded_but_not_what_is_done_behind_a_waiting_key(services: Services) -> None:
     body = "assert order.cents != 2"
-    retrying = "retry=Retry(attempts=3, backoff_s='1h'), dlq='orders.dlq'"
+    retrying = "retry=Retry(attempts=3, backoff_s='1h', keep_order=False), dlq='orders.dlq'"
     ordered = "retry=Retry(attempts=None, keep_order=True)"
     services.run("topic create orders")
     services.produce("orders", 'ann={"cents": 2}', 'bob={"cents": 1}')

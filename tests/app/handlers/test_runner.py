@@ -223,7 +223,7 @@ async def test_a_blocked_process_handles_no_records_of_its_lost_partition(
     seen: list[int] = []
 
     @app.topic("work", value=int, partitions=1).subscribe(
-        group="g", parallel_by_key=parallel, retry=Retry(attempts=2, backoff_s=0), to="results"
+        group="g", parallel_by_key=parallel, retry=Retry(attempts=2, backoff_s=0, keep_order=False), to="results"
     )
     async def handle(number: int) -> int:
         seen.append(number)
@@ -255,7 +255,9 @@ async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
     def service() -> RedBroker:
         app = RedBroker(connection)
 
-        @app.topic("work", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=1))
+        @app.topic("work", value=str, partitions=1).subscribe(
+            group="g", retry=Retry(attempts=2, backoff_s=1, keep_order=False)
+        )
         async def handle(text: str, ctx: Context) -> None:
             attempts.append(ctx.attempt)
             if ctx.attempt == 1:
@@ -273,7 +275,7 @@ async def test_a_restart_keeps_waiting_retries(connection: Connection) -> None:
 
 
 @pytest.mark.parametrize(
-    "options", [{"retry": Retry(attempts=2, backoff_s=0), "dlq": "other"}, {}], ids=["fewer", "none"]
+    "options", [{"retry": Retry(attempts=2, backoff_s=0, keep_order=False), "dlq": "other"}, {}], ids=["fewer", "none"]
 )
 @pytest.mark.virtual_time
 async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: Server, options: dict[str, Any]) -> None:
@@ -291,7 +293,7 @@ async def test_waiting_retries_are_handled_after_retry_settings_change(valkey: S
 
         return app
 
-    async with service(retry=Retry(attempts=5, backoff="fixed", backoff_s=0.3), dlq="dead") as app:
+    async with service(retry=Retry(attempts=5, backoff="fixed", backoff_s=0.3, keep_order=False), dlq="dead") as app:
         await until(lambda: app.health()["subscriptions"][0]["partitions"] == 5)
         await instance_of(app).handlers[0].consumer.position(TopicPartition("work", 0))
         await app.topics["work"].send("x")
@@ -306,7 +308,7 @@ async def test_a_record_of_another_group_in_a_retry_topic_is_ignored(valkey: Ser
     seen = []
     record = ConsumerRecord("orders", 0, 0, 0, None, b"")
     orders = app.topic("orders", value=str, partitions=1)
-    orders.subscribe(group="eu.billing", retry=Retry(attempts=2))(seen.append)
+    orders.subscribe(group="eu.billing", retry=Retry(attempts=2, keep_order=False))(seen.append)
     async with app:
         await app.connection.engine.topics.create("orders.eu.billing.retry-1", 1)
         for group, due_ms in (("billing", 9_999_999_999_999), ("eu.billing", 0)):
@@ -336,7 +338,9 @@ async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(connection
 async def test_a_record_much_larger_than_its_compressed_batch_can_be_retried(valkey: Server) -> None:
     app = RedBroker(valkey.url, compression_type="none")
 
-    @app.topic("work", value=bytes, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=0), dlq="dead")
+    @app.topic("work", value=bytes, partitions=1).subscribe(
+        group="g", retry=Retry(attempts=2, backoff_s=0, keep_order=False), dlq="dead"
+    )
     async def handle(value: bytes) -> None:
         raise ValueError("always")
 
@@ -350,7 +354,9 @@ async def test_a_record_much_larger_than_its_compressed_batch_can_be_retried(val
 async def test_a_record_that_fails_while_redis_is_unreachable_is_retried_later(valkey: Server) -> None:
     app = RedBroker(valkey.url, delivery_timeout_ms=200)
 
-    @app.topic("work", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=0))
+    @app.topic("work", value=str, partitions=1).subscribe(
+        group="g", retry=Retry(attempts=2, backoff_s=0, keep_order=False)
+    )
     async def handle(text: str, ctx: Context) -> None:
         if ctx.attempt == 1:
             valkey.stop()
@@ -381,7 +387,9 @@ async def test_no_exception_of_a_handler_stops_the_group(
         "group": BaseExceptionGroup("g", [SystemExit()]),
     }
 
-    @app.topic("work", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, backoff_s=0), dlq="dead")
+    @app.topic("work", value=str, partitions=1).subscribe(
+        group="g", retry=Retry(attempts=2, backoff_s=0, keep_order=False), dlq="dead"
+    )
     async def handle(text: str, ctx: Context) -> None:
         seen.append((text, ctx.attempt))
         if text in ends:
@@ -545,7 +553,9 @@ async def test_a_running_handler_keeps_the_markers_behind_its_record_uncommitted
 async def test_retries_from_a_clock_that_is_ahead_wait_only_for_their_pause() -> None:
     app = RedBroker()
     seen = []
-    app.topic("orders", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2))(seen.append)
+    app.topic("orders", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2, keep_order=False))(
+        seen.append
+    )
     async with app.test() as t:
         ahead_ms = t.clock.now_ms() + 800_000
         headers = build_failure_headers(
@@ -566,7 +576,7 @@ async def test_a_retry_does_not_wait_for_a_clock_that_was_set_back(
     attempts = []
     orders = app.topic("orders", value=str, partitions=1)
 
-    @orders.subscribe(group="g", retry=Retry(attempts=2, backoff_s=2))
+    @orders.subscribe(group="g", retry=Retry(attempts=2, backoff_s=2, keep_order=False))
     async def fail_once(order: str) -> None:
         attempts.append(order)
         assert len(attempts) == 2
@@ -595,12 +605,14 @@ def count_orders_partitions(consumer: Consumer) -> int:
 
 @pytest.mark.parametrize("attempts", [5, 1], ids=["with-retries", "only-earlier-retry-topics"])
 async def test_retry_topics_do_not_count_as_the_work_of_a_member(connection: Connection, attempts: int) -> None:
-    async with billing_service(connection, Retry(attempts=5)):
+    async with billing_service(connection, Retry(attempts=5, keep_order=False)):
         pass
     async with contextlib.AsyncExitStack() as running:
         consumers = [await running.enter_async_context(Consumer("orders", storage=connection, group_id="billing"))]
         for _ in range(3):
-            app = await running.enter_async_context(billing_service(connection, Retry(attempts=attempts)))
+            app = await running.enter_async_context(
+                billing_service(connection, Retry(attempts=attempts, keep_order=False))
+            )
             consumers.append(instance_of(app).handlers[0].consumer)
         await until(lambda: [count_orders_partitions(consumer) for consumer in consumers] == [3, 3, 3, 3])
 
@@ -609,13 +621,13 @@ async def test_a_service_with_retries_runs_on_brokers_that_lack_the_range_assign
     connection: Connection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delitem(ASSIGNORS, "range")
-    async with billing_service(connection, Retry(attempts=2)) as app:
+    async with billing_service(connection, Retry(attempts=2, keep_order=False)) as app:
         await until(lambda: count_orders_partitions(instance_of(app).handlers[0].consumer) == 12)
     assert caplog.text.count("Fix: add it to their config group.consumer.assignors.") == 1
 
 
 async def test_an_assignor_that_the_user_has_chosen_stays(connection: Connection) -> None:
-    async with billing_service(connection, Retry(attempts=2), group_remote_assignor="uniform") as app:
+    async with billing_service(connection, Retry(attempts=2, keep_order=False), group_remote_assignor="uniform") as app:
         await until(lambda: count_orders_partitions(instance_of(app).handlers[0].consumer) == 12)
         group = await connection.engine.groups.get("billing")
         assert group.assignor == "uniform"

@@ -22,7 +22,7 @@ def service() -> tuple[RedBroker, CollectorRegistry]:
     registry = CollectorRegistry()
 
     @app.topic("orders", value=int, partitions=1).subscribe(
-        group="billing", retry=Retry(attempts=2, backoff_s=1), dlq="dead", undecodable="skip"
+        group="billing", retry=Retry(attempts=2, backoff_s=1, keep_order=False), dlq="dead", undecodable="skip"
     )
     async def bill(order: int) -> None:
         if order < 0:

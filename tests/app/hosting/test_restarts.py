@@ -189,7 +189,9 @@ async def test_a_waiting_retry_that_is_deleted_before_the_next_start_is_logged(
     await orders(connection, b"fails")
     app = RedBroker(connection)
 
-    @app.topic("orders", value=str).subscribe(group="g", retry=Retry(attempts=2, backoff_s=300), dlq="dead")
+    @app.topic("orders", value=str).subscribe(
+        group="g", retry=Retry(attempts=2, backoff_s=300, keep_order=False), dlq="dead"
+    )
     async def handle(value: str) -> None:
         raise ConnectionError
 

@@ -33,7 +33,7 @@ async def test_they_wait_for_as_many_copies_as_their_source(master, default, of_
         await engine.topics.create("chosen.dlq", 1, {"min.insync.replicas": "1"})
     app = RedBroker(master.url, application_id="shop")
     orders = app.topic("orders")
-    orders.subscribe(group="billing", retry=Retry(attempts=2), dlq="orders.dlq")(print)
+    orders.subscribe(group="billing", retry=Retry(attempts=2, keep_order=False), dlq="orders.dlq")(print)
     orders.subscribe(group="stock", dlq="chosen.dlq")(print)
     app.stream("orders", dlq="streams.dlq").to("copies")
     async with app:
@@ -59,7 +59,7 @@ async def test_on_apache_kafka_they_get_the_replicas_of_their_source(tmp_path, c
             creation.result()
         app = RedBroker(f"kafka://{brokers[0].address}")
         orders = app.topic("orders")
-        orders.subscribe(group="billing", retry=Retry(attempts=2), dlq="orders.dlq")(print)
+        orders.subscribe(group="billing", retry=Retry(attempts=2, keep_order=False), dlq="orders.dlq")(print)
         orders.subscribe(group="stock", dlq="earlier.dlq")(print)
         app.topic("clicks").subscribe(group="counts", dlq="clicks.dlq")(print)
         async with app:

@@ -29,7 +29,9 @@ def service(url: str, **settings: Any) -> RedBroker:
     app.queue("jobs", value=str, priorities=True)
 
     @app.topic("orders", value=str, partitions=1).subscribe(
-        group="billing", retry=Retry(attempts=2, backoff_s=86_400, backoff_max_s=86_400), dlq="orders.dlq"
+        group="billing",
+        retry=Retry(attempts=2, backoff_s=86_400, backoff_max_s=86_400, keep_order=False),
+        dlq="orders.dlq",
     )
     async def bill(order: str) -> None:
         raise ConnectionError("the bank is away")

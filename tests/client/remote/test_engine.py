@@ -166,7 +166,9 @@ async def test_retries_of_the_topic_of_another_team_stay_in_the_own_prefix_also_
     def service(name: str, **settings: Any) -> RedBroker:
         app = RedBroker(**settings)
 
-        @app.topic("b.public", value=int).subscribe(group="a.reader", retry=Retry(attempts=2, backoff_s=0.1))
+        @app.topic("b.public", value=int).subscribe(
+            group="a.reader", retry=Retry(attempts=2, backoff_s=0.1, keep_order=False)
+        )
         async def handle(number: int, ctx: Context) -> None:
             assert ctx.attempt > 1
             handled.append((name, number))
@@ -248,7 +250,9 @@ async def test_retries_that_a_process_on_redis_has_left_under_another_prefix_are
 
     def service(**settings: Any) -> RedBroker:
         app = RedBroker(**settings)
-        app.topic("b.moved", value=int).subscribe(group="a.moved", retry=Retry(2, backoff_s=60))(lambda each: 1 / each)
+        app.topic("b.moved", value=int).subscribe(group="a.moved", retry=Retry(2, backoff_s=60, keep_order=False))(
+            lambda each: 1 / each
+        )
         return app
 
     async with service(storage=teams.storage.url) as app:

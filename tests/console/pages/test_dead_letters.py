@@ -220,7 +220,9 @@ def test_messages_that_wait_for_a_retry_are_shown(site: Site) -> None:
         app = RedBroker(site.storage)
         failed = asyncio.Event()
 
-        @app.topic("visits", key=str, value=str).subscribe(group="count", retry=Retry(attempts=2, backoff_s=240))
+        @app.topic("visits", key=str, value=str).subscribe(
+            group="count", retry=Retry(attempts=2, backoff_s=240, keep_order=False)
+        )
         async def count(visit: str) -> None:
             failed.set()
             raise ValueError("not counted")

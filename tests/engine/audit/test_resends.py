@@ -65,7 +65,7 @@ def test_a_rename_moves_retries_and_resends_no_dead_letters(teams: Teams) -> Non
     app = RedBroker(teams.storage.url)
     calls = []
 
-    @app.topic("a.mails").subscribe(group="a.mailer", retry=Retry(attempts=2, backoff_s=300))
+    @app.topic("a.mails").subscribe(group="a.mailer", retry=Retry(attempts=2, backoff_s=300, keep_order=False))
     async def mail(value: bytes) -> None:
         calls.append(value)
         raise ConnectionError

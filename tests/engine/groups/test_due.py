@@ -110,7 +110,9 @@ async def test_a_retry_is_due_from_its_time_on(
 async def test_the_retry_of_a_real_handler_is_planned(connection: Connection, engine: Engine) -> None:
     app = RedBroker(connection)
 
-    @app.topic("orders", value=bytes).subscribe(group="search", retry=Retry(attempts=2, backoff_s="1h"))
+    @app.topic("orders", value=bytes).subscribe(
+        group="search", retry=Retry(attempts=2, backoff_s="1h", keep_order=False)
+    )
     async def handle(value: bytes) -> None:
         raise ValueError
 

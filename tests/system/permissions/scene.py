@@ -56,7 +56,7 @@ async def build_scene(redis: VirtualRedis) -> Scene:
 async def _finish_jobs(redis: VirtualRedis, name: str, ids: dict[str, str]) -> None:
     """Leave finished jobs, results, dead letters, and a job that waits for its next attempt."""
     app = RedBroker(redis.url, num_partitions=1)
-    retry = Retry(attempts=2, backoff_s=3600, backoff_max_s=3600, on=(TimeoutError,))
+    retry = Retry(attempts=2, backoff_s=3600, backoff_max_s=3600, on=(TimeoutError,), keep_order=False)
     queue = app.queue(name, value=str, priorities=len(QUEUES[name]) > 1, retry=retry)
 
     @queue.worker

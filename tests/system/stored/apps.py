@@ -16,7 +16,7 @@ from tests.system.stored.cluster import KEPT_MS, WAIT_S, YEAR_2020_MS
 MINUTE = timedelta(minutes=1)
 KEPT = timedelta(milliseconds=KEPT_MS)
 """Also for finished jobs: by default, a worker would delete them when a fixture is a day old."""
-RETRY = Retry(attempts=2, backoff_s=2, on=(ValueError,))
+RETRY = Retry(attempts=2, backoff_s=2, on=(ValueError,), keep_order=False)
 IN_2100 = datetime(2100, 1, 1, tzinfo=UTC)
 TABLES = ("cards", "owners", "limits", "rates")
 TOPICS = (

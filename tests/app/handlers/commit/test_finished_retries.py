@@ -22,7 +22,7 @@ def service(url: str, topic: str = "orders", group: str = "billing") -> tuple[Re
     seen = list[str]()
 
     @app.topic(topic, value=str, partitions=1).subscribe(
-        group=group, retry=Retry(attempts=2, backoff_s=0.01), drain_s=0
+        group=group, retry=Retry(attempts=2, backoff_s=0.01, keep_order=False), drain_s=0
     )
     async def bill(order: str) -> None:
         seen.append(order)

@@ -24,7 +24,7 @@ class Bank:
         self.deposits = self.app.topic("deposits", key=str, value=int, partitions=1)
         self.balances = Counter[str | None]()
         self.done: list[int] = []
-        retry = Retry(attempts=4, backoff="fixed", backoff_s=0.3)
+        retry = Retry(attempts=4, backoff="fixed", backoff_s=0.3, keep_order=False)
         subscribe = self.deposits.subscribe(group="bank", retry=retry, **options)
         subscribe(self._book_all if "batch" in options else self._book_one)
 
@@ -68,7 +68,7 @@ async def test_a_retry_runs_beside_records_with_another_key_or_none(
     retried = asyncio.Event()
     done = list[str]()
 
-    @orders.subscribe(group="billing", retry=Retry(attempts=2))
+    @orders.subscribe(group="billing", retry=Retry(attempts=2, keep_order=False))
     async def bill(order: str, ctx: Context) -> None:
         if order == "slow":
             await retried.wait()

@@ -46,7 +46,9 @@ class Service:
         self._topics = topics
         self._dlq = dlq
         self._settings = settings
-        self.options: dict[str, Any] = {"retry": Retry(attempts=ATTEMPTS, backoff="fixed", backoff_s=BACKOFF_S)}
+        self.options: dict[str, Any] = {
+            "retry": Retry(attempts=ATTEMPTS, backoff="fixed", backoff_s=BACKOFF_S, keep_order=False)
+        }
         self.expected_attempts: dict[int, list[int]] = {}
         self.attempts: defaultdict[int, list[int]] = defaultdict(list)
         self.numbers_by_key: defaultdict[tuple[str, bytes], list[int]] = defaultdict(list)
@@ -278,7 +280,7 @@ async def test_another_use_of_the_old_name_takes_no_retries(
     valkey: Server, caplog: pytest.LogCaptureFixture, user: str
 ) -> None:
     service = Service(valkey.url, service_name="mails")
-    service.options["retry"] = Retry(backoff="fixed", backoff_s=200)
+    service.options["retry"] = Retry(backoff="fixed", backoff_s=200, keep_order=False)
     other = Service(valkey.url, service_name="books" if user == "another service" else "mails")
     await service.run_once("old")
     await service.run_once("new", "old", failure_count=1)
@@ -504,7 +506,7 @@ def test_retries_and_dead_letters_follow_through_workers(teams: Teams) -> None:
     service = build_service_of_alice(teams, "a.fees")
     service.options["retry"] = Retry(attempts=1)
     asyncio.run(service.run_once("a.old", failure_count=1))
-    service.options["retry"] = Retry(attempts=2, backoff="fixed", backoff_s=4)
+    service.options["retry"] = Retry(attempts=2, backoff="fixed", backoff_s=4, keep_order=False)
     asyncio.run(service.run_once("a.old", failure_count=1))
     asyncio.run(run_until(service.build("a.new", "a.old"), lambda: service.attempts[1] == [1, 2]))
     assert (service.attempts[0], service.groups[1]) == ([1], "a.new")
@@ -519,7 +521,7 @@ def test_a_rollback_gets_retries_and_dead_letters_through_workers(teams: Teams) 
     asyncio.run(service.run_once("a.first"))
     service.options["retry"] = Retry(attempts=1)
     asyncio.run(service.run_once("a.second", "a.first", failure_count=1))
-    service.options["retry"] = Retry(attempts=2, backoff="fixed", backoff_s=4)
+    service.options["retry"] = Retry(attempts=2, backoff="fixed", backoff_s=4, keep_order=False)
     asyncio.run(service.run_once("a.second", "a.first", failure_count=1))
     asyncio.run(run_until(service.build("a.first"), lambda: service.groups[2] == "a.first"))
     teams.user("alice").out("dlq retry a.tolls.dead --all --yes")

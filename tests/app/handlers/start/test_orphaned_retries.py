@@ -23,7 +23,9 @@ async def test_unread_retries_are_a_warning_only_for_a_group_of_the_service(
     def service(group: str) -> RedBroker:
         app = RedBroker(connection)
 
-        @app.topic("work", value=str, partitions=1).subscribe(group=group, retry=Retry(attempts=3, backoff_s=60))
+        @app.topic("work", value=str, partitions=1).subscribe(
+            group=group, retry=Retry(attempts=3, backoff_s=60, keep_order=False)
+        )
         async def fails(text: str) -> None:
             raise ValueError("not now")
 
