@@ -36,10 +36,7 @@ NAMED_SECRET = re.compile(
 
 
 class LoggedTracebacks:
-    """Remembers which tracebacks were logged, so that equal failures share one for `SHARED_S`.
-
-    Failures are equal if their errors and their causes have the same types, and the same lines of the user's code.
-    """
+    """Remembers which tracebacks were logged, so that equal failures share one for `SHARED_S`."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -67,8 +64,7 @@ class LoggedTracebacks:
 
         ERROR lines do not rely on the tracebacks of other lines, because the log may leave those out.
         """
-        sites = frozenset((type(linked).__qualname__, _find_own_line(linked)) for linked in list_linked_errors(error))
-        failure = (sites, is_error_line)
+        failure = (identify_failure(error), is_error_line)
         now_s = self._clock()
         logged_s, first_name = self._first_logged.get(failure, (-math.inf, ""))
         if now_s - logged_s < SHARED_S:
@@ -77,6 +73,11 @@ class LoggedTracebacks:
             self._first_logged.clear()
         self._first_logged[failure] = (now_s, name)
         return None
+
+
+def identify_failure(error: BaseException) -> Hashable:
+    """Return what equal failures share: the types of an error and its causes, and their lines in the user's code."""
+    return frozenset((type(linked).__qualname__, _find_own_line(linked)) for linked in list_linked_errors(error))
 
 
 def format_error(error: BaseException) -> str:

@@ -18,6 +18,7 @@ from redbroker.app.calls.after_set import read_after_set_ids
 from redbroker.app.calls.attempt_errors import AttemptErrors, release_after_attempt
 from redbroker.app.calls.batch_spans import open_batch_span
 from redbroker.app.calls.error_context import carry_beyond_attempt
+from redbroker.app.calls.failure_log import FailureLog
 from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.sentry_scopes import SENTRY_MODULE, fork_scope
@@ -25,10 +26,12 @@ from redbroker.app.calls.threads import Threads
 from redbroker.base.error_text import LoggedTracebacks
 from redbroker.base.tracebacks import release_frames
 from redbroker.base.types import AFTER_SET_HEADER
+from redbroker.client.failure_headers import find_earlier_attempts
 from redbroker.client.tracing import load_opentelemetry, processing
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
+    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
 
@@ -63,7 +66,7 @@ class Chain:
     """Calls functions for the records that `group` reads from `topic`, and counts the results.
 
     is_cancelled   returns whether the app cancelled the current task, and not the function itself
-    failures       a test's list for the failed records and their exceptions
+    failures       collects the failed attempts, if a test runs
     hooks          run around each call, and get its context
     own_headers    the names of headers that the SDK adds to these records. They carry no trace
     """
@@ -74,7 +77,7 @@ class Chain:
         group: str,
         clock: Clock,
         is_cancelled: Callable[[], bool],
-        failures: list[tuple[ConsumerRecord, Exception]] | None,
+        failures: NotedFailures | None,
         hooks: Sequence[Hook],
         storage_url: str,
         own_headers: Iterable[str] = (AFTER_SET_HEADER,),
@@ -91,6 +94,7 @@ class Chain:
         self._tracing = load_opentelemetry()
         self.counts = Counts()
         self.tracebacks = LoggedTracebacks()
+        self.failure_log = FailureLog(self.tracebacks)
 
     async def run_attempt[T, R](
         self,
@@ -177,14 +181,16 @@ class Chain:
             storage_url=self.storage_url,
         )
 
-    def note_failure(self, record: ConsumerRecord, error: Exception) -> None:
-        """Note the error of an attempt, also in the `failures` of the test, if one runs."""
+    def note_failure(self, record: ConsumerRecord, error: Exception, *, is_planned: bool = False) -> None:
+        """Note the error of an attempt, also for the test, if one runs. A planned one does not fail that test."""
         release_after_attempt(error)
         if self._failures is not None:
-            self._failures.append((record, error))
+            origin = find_earlier_attempts(record, self._topic)
+            self._failures.add(self._group, origin, record, error, is_planned=is_planned)
 
     def close(self) -> None:
-        """End the threads of functions that are not async."""
+        """End the threads of functions that are not async, and log the failures that were only counted so far."""
+        self.failure_log.flush()
         self.threads.close()
 
 

@@ -4,10 +4,10 @@ import logging
 from functools import partial
 from typing import Any, Protocol
 
-from redbroker.app.calls.error_context import ErrorLog
+from redbroker.app.calls.failure_log import FailureLog
 from redbroker.base.backoff import Backoff
 from redbroker.base.command_lines import format_command
-from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
+from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import format_record_position
 from redbroker.client.failure_headers import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
@@ -48,7 +48,7 @@ async def send_to_dlq(
     error: BaseException,
     group: str,
     before: History,
-    tracebacks: LoggedTracebacks,
+    failure_log: FailureLog,
     source: str | None = None,
     behind_offset: int | None = None,
     hint: str = "",
@@ -72,10 +72,7 @@ async def send_to_dlq(
     else:  # it waits for a transaction, so it has no offset yet
         command = format_command("dlq list", dead_letter.topic)
     cause = format_error(error) + format_error_location(error)
-    # `share` returns the error itself, unless an equal one was logged lately: then it refers to that line.
-    exc_info = tracebacks.share(error, name)
-    if exc_info is error:  # like the traceback, the hint is only in the first line
+    if failure_log.is_reminder_due(error):  # the hint is only in the first of many lines
         cause += hint
-    ErrorLog(log, error).error(
-        "%s is now a dead letter of the group %r (`%s`): %s", name, group, command, cause, exc_info=exc_info
-    )
+    message = "%s is now a dead letter of the group %r (`%s`): %s"
+    failure_log.add(log, logging.ERROR, error, message, name, group, command, cause)

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 import sys
 
 from redbroker.app.commands import TARGET, Argument
@@ -91,7 +92,10 @@ def _address_for_process(address: str, process_number: int) -> str:
 
 
 class LineFormatter(logging.Formatter):
-    """Formats a log line as `12:00:01 INFO    shop:app orders/0/17 Paid.`, with the record that is being handled."""
+    """Formats a log line as `12:00:01 INFO    shop:app orders/0/17 Paid.`, with the record that is being handled.
+
+    If the message names that record itself, as `orders:0:17`, it is not named twice.
+    """
 
     def __init__(self, process: str) -> None:
         super().__init__()
@@ -99,7 +103,9 @@ class LineFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         fields = vars(record)
-        position = "/".join(str(fields[name]) for name in ("topic", "partition", "offset") if name in fields)
+        words = [str(fields[name]) for name in ("topic", "partition", "offset") if name in fields]
+        is_in_message = len(words) == 3 and re.search(rf"(^| ){re.escape(':'.join(words))}\b", record.message)
+        position = "" if is_in_message else "/".join(words)
         parts = self.formatTime(record, "%H:%M:%S"), f"{record.levelname:7}", self._process, position, record.message
         return " ".join(filter(None, parts))
 

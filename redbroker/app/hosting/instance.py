@@ -45,6 +45,7 @@ from redbroker.engine.storage_url import format_storage_name, is_embedded, is_ka
 from redbroker.settings.config import NotGivenNumber, Settings
 
 if TYPE_CHECKING:
+    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.app.calls.probes import Probes
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
@@ -53,7 +54,6 @@ if TYPE_CHECKING:
     from redbroker.app.hosting.restarts import RestartableRunner
     from redbroker.app.wiring.connection import Connection
     from redbroker.base.progress import DueStep
-    from redbroker.client.types import ConsumerRecord
 
 
 log = logging.getLogger(__name__)
@@ -85,7 +85,7 @@ class Instance:
         *,
         is_shared: bool = False,
         only_queues: Collection[str] | None = None,
-        failures: list[tuple[ConsumerRecord, Exception]] | None = None,
+        failures: NotedFailures | None = None,
     ) -> None:
         self._declared = declared
         self._sender = declared.sender

@@ -21,6 +21,7 @@ from redbroker.client.clock import Clock
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
 
 if TYPE_CHECKING:
+    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.app.config import AppConfig
     from redbroker.app.sending.late_start import LateStart
     from redbroker.app.sending.result_buffer import Results
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from redbroker.client.producer.producer import Producer
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.client.remote.engine import RemoteEngine
-    from redbroker.client.types import ConsumerRecord, EncodedHeaders, Sent
+    from redbroker.client.types import EncodedHeaders, Sent
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
@@ -44,7 +45,7 @@ class RunningInstance(Protocol):
     producer: Producer
     call_producer: Producer
     topics: AppTopics
-    failures: list[tuple[ConsumerRecord, Exception]] | None
+    failures: NotedFailures | None
 
     @property
     def is_running(self) -> bool: ...

@@ -19,6 +19,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from redbroker.app.calls.noted_failures import NotedFailures
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.testing.blocking_test import BlockingAppTest
 from redbroker.app.testing.running_clock import keep_loop_clock_running
@@ -152,9 +153,14 @@ class AppTest:
         if start is not None and start.tzinfo is None:
             raise ValueError(f"start = {start!r} has no time zone. Fix: app.test(start=datetime(…, tzinfo=UTC)).")
         self.clock = ManualClock() if start is None else ManualClock(round(start.timestamp() * 1000))
-        self.failures: list[tuple[ConsumerRecord, Exception]] = []
+        self._failures = NotedFailures()
         self._stack = contextlib.AsyncExitStack()
         self._is_in_backlog = False
+
+    @property
+    def failures(self) -> list[tuple[ConsumerRecord, Exception]]:
+        """Each failed attempt so far, as its record and its exception. Once read, these do not fail the test."""
+        return self._failures.see_all()
 
     @property
     def engine(self) -> Engine:
@@ -353,7 +359,9 @@ class AppTest:
     async def _start_app(self, host: Host, connection: MemoryConnection, stack: contextlib.AsyncExitStack) -> None:
         """Start one app with the test's storage, clock and schema registry. `stack` gets what stops and resets it."""
         sender = host.declared.sender
-        instance = Instance(host.declared, connection, is_shared=True, only_queues=self._queues, failures=self.failures)
+        instance = Instance(
+            host.declared, connection, is_shared=True, only_queues=self._queues, failures=self._failures
+        )
         if host is self._host:
             # This restores the topics of the previous test now. The result saves them for the next one.
             instance.on_prepared = self._restore_snapshot()

@@ -12,7 +12,6 @@ import contextlib
 import copy
 import itertools
 import logging
-from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -379,30 +378,16 @@ class BatchProcessor(Processor):
     async def _retry_or_give_up_all(self, failures: list[FailedRecord]) -> None:
         """Send each failed record to its retry or dead-letter topic. Raises the error of one that has neither."""
         subscription = self._subscription
-        logged_counts = _count_shared_errors(failures)
 
         async def retry(failure: FailedRecord) -> None:
-            # Of the records that share an error, the first logs one line for all. The others, with 0, log none.
-            logged_count = logged_counts.get(failure.record.offset, 0)
             with LogFields(describe_record, failure.record, subscription.topic.name, subscription.group):
-                await self._failed_attempts.retry_or_give_up(failure, logged_count=logged_count)
+                await self._failed_attempts.retry_or_give_up(failure)
 
         await self._confirm_session()
         # Error trackers report an exception object only once, so each further record gets a copy of its error.
         first, *others = failures
         others = [failure._replace(error=_copy_error(failure.error)) for failure in others]
         await _send_concurrently(map(retry, [first, *others]))
-
-
-def _count_shared_errors(failures: Iterable[FailedRecord]) -> dict[int, int]:
-    """Group failures by exception and attempt, and return the size of each group under the offset of its first record.
-
-    Only that record is logged. So the exception of a whole batch gets one line, and not one for each record.
-    """
-    offsets_by_group = defaultdict[tuple[int, int], list[int]](list)
-    for record, attempt, error in failures:
-        offsets_by_group[id(error), attempt].append(record.offset)
-    return {offsets[0]: len(offsets) for offsets in offsets_by_group.values()}
 
 
 def _collect_failures(records: Iterable[BatchRecord], batch_error: Exception | None) -> list[FailedRecord]:

@@ -100,8 +100,8 @@ class RecordDecoder:
             if ledger := self._ledgers.get(TopicPartition(record.topic, record.partition)):
                 ledger.note_undecodable()  # commits store the number of such records in their metadata
             name = self._failed_attempts.format_origin(record)
-            exc_info = self._chain.tracebacks.share(error, name)
-            log.error("%s cannot be decoded and is skipped: %s", name, error, exc_info=exc_info)
+            message = "%s cannot be decoded and is skipped: %s"
+            self._chain.failure_log.add(log, logging.ERROR, error, message, name, str(error))
 
     def _skip_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
         """Count and log an event whose type has no handler.

@@ -6,27 +6,24 @@
 A failure that an outage explains uses no attempt, and does not come here: see `record_outages.py`.
 """
 
-import logging
 from typing import NamedTuple
 
 from redbroker.app.calls.chain import Chain
-from redbroker.app.calls.error_context import ErrorLog
 from redbroker.app.calls.failed_records import ByteSender, send_copy, send_to_dlq
-from redbroker.app.calls.failures import REPORTED_ATTEMPT, Failures
+from redbroker.app.calls.failures import Failures
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.outage_watch import FailureOutcome, format_reason
 from redbroker.app.handlers.call.handler_functions import HandlerFunctions
 from redbroker.app.handlers.call.record_outages import RecordOutages
 from redbroker.app.handlers.call.requested_records import RequestedRecords
+from redbroker.app.handlers.call.retry_log import RetryLog
 from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX
+from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Sender
-from redbroker.base.command_lines import format_command
-from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.retry_topics import choose_retry_topic
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.errors import BrokenBatchError
@@ -37,8 +34,6 @@ from redbroker.client.failure_headers import (
     find_earlier_attempts,
 )
 from redbroker.client.types import ConsumerRecord
-
-log = logging.getLogger(__name__)
 
 
 class FailedRecord(NamedTuple):
@@ -81,6 +76,7 @@ class FailedAttempts:
         self._problems = problems
         self._done_notes = done_notes
         self._executor = executor
+        self._retry_log = RetryLog(subscription, chain.failure_log)
 
     def has_next_attempt(self, failed: FailedRecord) -> bool:
         """Return whether the option `retry` allows another attempt, and no operator has given the record up."""
@@ -93,15 +89,13 @@ class FailedAttempts:
         *,
         handler: Handler | None = None,
         is_last: bool = False,
-        logged_count: int = 1,
     ) -> Failure | None:
         """Give a failed record its next attempt, or else make it a dead letter.
 
         Return how the record must wait in its place, or None if it is done.
 
-        handler       the one that has failed, if that is known
-        is_last       whether the record gets no further attempt, whatever the option `retry` says
-        logged_count  for how many records of a batch the log line about the retry stands. For none, there is no line
+        handler  the one that has failed, if that is known
+        is_last  whether the record gets no further attempt, whatever the option `retry` says
         """
         self._chain.note_failure(failed.record, failed.error)
         has_next_attempt = not is_last and self.has_next_attempt(failed)
@@ -115,8 +109,7 @@ class FailedAttempts:
         else:
             await self._send_to_retry_topic(failed)
         self._chain.counts.retried += 1
-        if logged_count > 0:
-            self._log_retry(failed, logged_count)
+        self._retry_log.add(self.format_origin(failed.record), failed.attempt, failed.error)
         return waiting
 
     async def wait_for_fix(self, failed: FailedRecord) -> Failure | None:
@@ -126,7 +119,7 @@ class FailedAttempts:
         self._chain.note_failure(failed.record, failed.error)
         self._note_problem(failed, None, has_next_attempt=True)
         self._chain.counts.retried += 1
-        self._log_retry(failed, 1)
+        self._retry_log.add(self.format_origin(failed.record), failed.attempt, failed.error, waits_for_fix=True)
         return self._describe_wait(failed)
 
     async def send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
@@ -142,7 +135,7 @@ class FailedAttempts:
             error,
             group=self._subscription.group,
             before=history,
-            tracebacks=self._chain.tracebacks,
+            failure_log=self._chain.failure_log,
             source=source,
             behind_offset=self._find_waiting_offset_before(record),
             hint=self._outages.format_hint(error, self._retry),
@@ -220,32 +213,3 @@ class FailedAttempts:
         goes_to_retry_topic = has_next_attempt and not self._retry.keep_order
         if goes_to_retry_topic:  # with `keep_order`, operators see it among the waiting keys instead
             self._problems.note_retry(function, position, error, self._retry, attempt)
-
-    def _log_retry(self, failed: FailedRecord, record_count: int) -> None:
-        """Log a failed attempt, in one line for `record_count` records of a batch.
-
-        Without a limit of attempts, log one error at `REPORTED_ATTEMPT`, and later attempts only as DEBUG.
-        """
-        record, attempt, error = failed
-        retry = self._retry
-        is_unlimited = retry.attempts == UNLIMITED_ATTEMPTS
-        name = self.format_origin(record)
-        ErrorLog(log, error).log(
-            logging.DEBUG if is_unlimited and attempt >= REPORTED_ATTEMPT else logging.INFO,
-            "%s: attempt %s failed, the next one is in %s s: %s%s",
-            name if record_count == 1 else f"{name} and {record_count - 1:,} more of its batch",
-            attempt if is_unlimited else f"{attempt} of {retry.attempts}",
-            retry.pause_s(attempt),
-            format_error(error),
-            format_error_location(error),
-            exc_info=self._chain.tracebacks.return_if_new(error),
-        )
-        if is_unlimited and attempt == REPORTED_ATTEMPT:
-            ErrorLog(log, error).error(
-                "%s has failed %d times, and its key waits until it succeeds: %s. To see such keys: %s",
-                name,
-                attempt,
-                format_reason(error).rstrip("."),
-                format_command("group describe", self._subscription.group),
-                exc_info=self._chain.tracebacks.share(error, name),
-            )

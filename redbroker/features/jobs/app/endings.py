@@ -190,7 +190,7 @@ class JobEndings:
                 error,
                 group=self._queue.name,
                 before=history,
-                tracebacks=self._tracebacks,
+                failure_log=self._chain.failure_log,
                 hint=self._outages.watch.format_hint(error, retry),
             )
         else:

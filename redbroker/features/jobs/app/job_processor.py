@@ -629,7 +629,7 @@ class JobProcessor:
             await self.endings.bury(record, attempt, attempt_number, error, retry)
             await self.failure_callbacks.call_and_finish(job, retry.attempts, error)
             return
-        self._chain.note_failure(record, error)
+        self._chain.note_failure(record, error, is_planned=not is_failure(error))
         job.finish("release", delay_ms)
         self._counts.retried += 1
         ErrorLog(log, error).info(
