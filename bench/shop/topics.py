@@ -2,7 +2,7 @@
 
 from pydantic import BaseModel
 
-from redbroker import RedBroker, Retry
+from redbroker import RedBroker
 
 PARTITIONS = 6
 
@@ -25,4 +25,3 @@ orders = app.topic("orders", key=str, value=Event, partitions=PARTITIONS)
 invoices = app.topic("invoices", key=str, value=Event, partitions=PARTITIONS)
 unhandled_orders = app.topic("unhandled-orders", key=str, value=Event, partitions=PARTITIONS)
 """The requests send here. A handler would take a core from them."""
-until_fixed = Retry(attempts=None, keep_order=True)

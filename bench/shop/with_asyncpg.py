@@ -6,7 +6,7 @@ from fastapi import FastAPI
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from bench.shop.models import INSERT_SEEN, INSERT_WAITING, Invoice, Order
-from bench.shop.topics import Cart, Event, app, invoices, orders, unhandled_orders, until_fixed
+from bench.shop.topics import Cart, Event, app, invoices, orders, unhandled_orders
 from redbroker import Context
 
 engine = create_async_engine(os.environ["DATABASE_URL"].replace("psycopg", "asyncpg"), pool_size=10, pool_pre_ping=True)
@@ -16,7 +16,7 @@ inbox = app.inbox(engine)
 web = FastAPI()
 
 
-@orders.subscribe(group="billing", inbox=inbox, retry=until_fixed, dlq="orders.dlq")
+@orders.subscribe(group="billing", inbox=inbox)
 async def bill(event: Event, ctx: Context) -> None:
     """Store an invoice."""
     ctx.db.add(Invoice(order_id=event.order_id))

@@ -9,7 +9,7 @@ from django.db import close_old_connections, connection, models, transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-from bench.shop.topics import Cart, Event, app, invoices, orders, unhandled_orders, until_fixed
+from bench.shop.topics import Cart, Event, app, invoices, orders, unhandled_orders
 from redbroker import Context
 
 INSERT_SEEN = "INSERT INTO seen VALUES (%s) ON CONFLICT DO NOTHING"
@@ -55,7 +55,7 @@ class Invoice(models.Model):
         db_table = "invoices"
 
 
-@orders.subscribe(group="billing", inbox=inbox, retry=until_fixed, dlq="orders.dlq")
+@orders.subscribe(group="billing", inbox=inbox)
 def bill(event: Event, ctx: Context) -> None:
     """Store an invoice."""
     Invoice.objects.create(order_id=event.order_id)

@@ -7,7 +7,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
 from bench.shop.models import INSERT_SEEN, INSERT_WAITING, Invoice, Order
-from bench.shop.topics import Cart, Event, app, invoices, orders, unhandled_orders, until_fixed
+from bench.shop.topics import Cart, Event, app, invoices, orders, unhandled_orders
 from redbroker import Context
 
 engine = create_engine(os.environ["DATABASE_URL"], pool_size=10, pool_pre_ping=True)
@@ -17,7 +17,7 @@ inbox = app.inbox(engine)
 web = FastAPI()
 
 
-@orders.subscribe(group="billing", inbox=inbox, retry=until_fixed, dlq="orders.dlq")
+@orders.subscribe(group="billing", inbox=inbox)
 def bill(event: Event, ctx: Context) -> None:
     """Store an invoice."""
     ctx.db.add(Invoice(order_id=event.order_id))

@@ -7,7 +7,7 @@ import httpx
 from models import Invoice, engine
 from pydantic import BaseModel
 
-from redbroker import Context, RedBroker, Retry
+from redbroker import Context, RedBroker
 
 MAIL_URL = os.environ["MAIL_URL"]
 TAX_PERCENT = {"DE": 19, "FR": 20}
@@ -33,17 +33,16 @@ orders = app.topic("orders", key=str, value=Placed, partitions=6)
 invoices = app.topic("invoices", key=str, value=Billed, partitions=6)
 outbox = app.outbox(engine)
 inbox = app.inbox(engine)
-until_fixed = Retry(attempts=None, keep_order=True)
 
 
-@orders.subscribe(group="billing", inbox=inbox, retry=until_fixed, dlq="orders.dlq")
+@orders.subscribe(group="billing", inbox=inbox)
 def bill(event: Placed, ctx: Context) -> None:
     cents = event.cents + event.cents * TAX_PERCENT[event.country] // 100
     ctx.db.add(Invoice(order_id=event.order_id, cents=cents))
     invoices.blocking.send(Billed(order_id=event.order_id, cents=cents), key=ctx.key)
 
 
-@invoices.subscribe(group="mails", retry=until_fixed, dlq="invoices.dlq")
+@invoices.subscribe(group="mails")
 def mail(event: Billed, ctx: Context) -> None:
     message = {"to": ctx.key, "text": f"Please pay {event.cents} cents."}
     response = httpx.post(MAIL_URL, json=message, headers={"Idempotency-Key": f"invoice-{event.order_id}"})

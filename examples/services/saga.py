@@ -15,7 +15,7 @@ from typing import Literal
 from sqlalchemy import text
 
 from examples.services.shared import database
-from redbroker import Context, RedBroker, Retry
+from redbroker import Context, RedBroker
 
 
 @dataclass
@@ -47,7 +47,6 @@ checkout = app.topic("checkout", key=str, value=Paid | Overdue)
 refunds = app.topic("refunds", key=str, value=Refund)
 outbox = app.outbox(engine)
 inbox = app.inbox(engine)
-until_fixed = Retry(attempts=None, keep_order=True)
 
 
 def place(order: int, pay_within: str = "15m") -> None:
@@ -57,7 +56,7 @@ def place(order: int, pay_within: str = "15m") -> None:
         outbox.add(db, checkout, Overdue(order), key=f"order-{order}", delay=pay_within)
 
 
-@checkout.subscribe(group="checkout", inbox=inbox, retry=until_fixed)
+@checkout.subscribe(group="checkout", inbox=inbox)
 def settle(event: Paid | Overdue, ctx: Context) -> None:
     """Close an order with its first event. Send a refund for a payment that finds its order closed."""
     state = "paid" if isinstance(event, Paid) else "cancelled"

@@ -3,7 +3,7 @@
 app = RedBroker("redis://localhost:6379")
 orders = app.topic("orders", key=str, value=Order)
 
-@orders.subscribe(group="billing", parallel_by_key=16, retry=Retry(attempts=5), dlq="orders.dlq")
+@orders.subscribe(group="billing")
 async def bill(order: Order, ctx: Context) -> None: ...
 
 app.run()                                   # until SIGTERM or SIGINT: then finishes handlers, commits, and leaves

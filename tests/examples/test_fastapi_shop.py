@@ -258,8 +258,8 @@ def place_orders_and_find_dead_letter(shop: Shop) -> None:
     wait_until(lambda: len(shop.mails) == 11, WAIT_S)
     shop.follow("redbroker group describe billing", section=FIRST_SECTIONS)
     shop.follow("redbroker group give-up billing orders:0:0 --yes")
-    shop.follow("redbroker dlq list orders.dlq")
-    shop.follow("redbroker dlq show orders.dlq 0:0")
+    shop.follow("redbroker dlq list billing.dlq")
+    shop.follow("redbroker dlq show billing.dlq 0:0")
 
 
 def crash_redis(shop: Shop) -> None:
@@ -292,7 +292,7 @@ def test_each_order_is_billed_once_despite_a_dead_letter_outages_and_a_kill(shop
     source.write_text(source.read_text().replace('"FR": 20', '"FR": 20, "IT": 22'))
     stop(handlers)
     handlers = shop.start_handlers()
-    shop.follow("redbroker dlq retry orders.dlq --all --yes")
+    shop.follow("redbroker dlq retry billing.dlq --all --yes")
     shop.check_each_order_is_billed_and_mailed_once()
 
     crash_redis(shop)
@@ -394,8 +394,7 @@ def test_an_old_reader_treats_a_changed_event_as_the_page_says(event: dict[str, 
     orders = app.topic("orders", key=str, value=Placed | Cancelled)
     billed: list[Any] = []
     mailed: list[Any] = []
-    until_fixed = Retry(attempts=None, keep_order=True)
-    orders.subscribe(group="billing", retry=until_fixed, dlq="billing.dlq")(lambda order: billed.append(order))
+    orders.subscribe(group="billing")(lambda order: billed.append(order))
     orders.subscribe(group="mails", retry=Retry(), dlq="mails.dlq")(lambda order: mailed.append(order))
     sender = RedBroker()
     changed_orders = sender.topic("orders", key=str, value=dict)

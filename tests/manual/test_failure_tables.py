@@ -40,27 +40,34 @@ def build_failing_app(calls: list[str], **policy: Any) -> RedBroker:
     return app
 
 
-async def test_by_default_an_exception_stops_the_handler() -> None:
+async def test_by_default_a_record_waits_with_its_key() -> None:
     calls: list[str] = []
-    with pytest.raises(ValueError, match="bad"):
-        async with build_failing_app(calls).test() as t:
-            await t.send("orders", "bad", key="ann")
-    assert calls == ["bad"]
+    async with build_failing_app(calls).test() as t:
+        await t.send("orders", "bad", key="ann")
+        await t.send("orders", "behind", key="ann")
+        await t.send("orders", "other", key="bob")
+        await t.advance(1 + 2 + 4 + 8 + 16 + 32 + 64 + 128 + 256 + 300 + 300)
+        assert len(t.failures) == 12
+    assert calls == ["bad", "other", *["bad"] * 11]
 
 
 @pytest.mark.parametrize(
-    ("row", "expected_calls", "dead_count"),
-    [(0, ["bad"] * 8, 0), (1, ["bad", "good", *["bad"] * 4], 1), (2, ["bad", "good"], 1)],
+    ("row", "expected_calls", "dlq"),
+    [
+        (0, [*["bad"] * 5, "good"], "billing.dlq"),
+        (1, ["bad", "good", *["bad"] * 4], "billing.dlq"),
+        (2, ["bad", "good"], "orders.dlq"),
+    ],
 )
-async def test_each_policy_of_the_guide(row: int, expected_calls: list[str], dead_count: int) -> None:
+async def test_each_policy_of_the_guide(row: int, expected_calls: list[str], dlq: str) -> None:
     [arguments] = re.findall("`(.*)`", read_table("guides/sdk.md", "you pass")[row][0])
     policy = eval(f"dict({arguments})", {"Retry": Retry})
     calls: list[str] = []
-    async with build_failing_app(calls, **{"dlq": "orders.dlq"} | policy).test() as t:
+    async with build_failing_app(calls, **policy).test() as t:
         await t.send("orders", "bad", key="ann")
         await t.send("orders", "good", key="ann")
         await t.advance(10 + 20 + 40 + 80)
-        assert len(await t.records("orders.dlq")) == dead_count
+        assert len(await t.records(dlq)) == 1
     assert calls == expected_calls
 
 

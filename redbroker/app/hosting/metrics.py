@@ -49,7 +49,7 @@ GAUGES = {
     "lag_s": ("lag_seconds", "Age of the oldest record that is fetched, and waits for its handler."),
     "partitions": ("partitions", "Partitions assigned to this member."),
     "in_flight": ("in_flight_records", "Records whose handler runs or waits to start."),
-    "held_back": ("held_back_records", "Records in flight whose key is delayed by a retry with keep_order."),
+    "held_back": ("held_back_records", "Records in flight whose key is waiting after a failure."),
     "waiting_key_s": ("waiting_key_seconds", "How long the oldest failed record has held up its key; 0 if none does."),
     "oldest_s": ("oldest_handler_seconds", "Running time of the oldest handler."),
 }
