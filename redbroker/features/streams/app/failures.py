@@ -22,6 +22,7 @@ from redbroker.features.streams.plan.nodes import Node
 from redbroker.features.streams.run.failures import DeadLetter, Failures, Repetition
 
 if TYPE_CHECKING:
+    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.base.types import ConsumerRecord
     from redbroker.client.clock import Clock
     from redbroker.features.streams.plan.nodes import OnFailure, Source
@@ -78,7 +79,16 @@ def _format_sources(sources: Sequence[Source]) -> str:
 class StreamFailures(Failures):
     """Decides about failed records as the app has declared for each source, with `on_failure` and `dlq`."""
 
-    def __init__(self, plan: Plan, application_id: str, clock: Clock, after_max_ms: int, troubles: Troubles) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        application_id: str,
+        clock: Clock,
+        after_max_ms: int,
+        troubles: Troubles,
+        test_failures: NotedFailures | None = None,
+    ) -> None:
+        self._test_failures = test_failures
         self._troubles = troubles
         self._plan = plan
         self.stored = plan.stored
@@ -168,6 +178,9 @@ class StreamFailures(Failures):
         name = name or format_record_position(record.topic, record.partition, record.offset)
         # This is empty if the record is from an internal topic.
         own_sources = [source for source in origins if source.topic == record.topic]
+        history = parse_history(record if own_sources else record._replace(headers=()))
+        if self._test_failures is not None:
+            self._test_failures.add(self._application_id, history, record, error)
         hint = suggest_string_values(own_sources[0], record, error) if own_sources else ""
         reason = f"{format_error(error)}{format_error_location(error)}{hint}"
         stopping_sources = [source for source in origins if source.on_failure == "raise"]
@@ -182,7 +195,7 @@ class StreamFailures(Failures):
         exc_info = self._tracebacks.share(error, name)
         if dlq is None:
             log.error("%s cannot be processed and is skipped: %s", name, reason, exc_info=exc_info)
-            release_frames(error)
+            self._release_frames(error)
             return None
         log.error(
             "%s is now a dead letter of the group %r (`redbroker dlq list %s`): %s",
@@ -192,7 +205,10 @@ class StreamFailures(Failures):
             reason,
             exc_info=exc_info,
         )
-        history = parse_history(record if own_sources else record._replace(headers=()))
         headers = build_failure_headers(record, error, self._application_id, before=history._replace(attempts=0))
-        release_frames(error)
+        self._release_frames(error)
         return DeadLetter(dlq, headers, self._clock.now_ms())
+
+    def _release_frames(self, error: Exception) -> None:
+        if self._test_failures is None:  # a test keeps them whole
+            release_frames(error)

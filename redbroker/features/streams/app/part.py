@@ -73,6 +73,7 @@ class StreamsPart(Part):
             config=declared.config,
             settings=instance.stream_defaults | declared.config.explicit_settings_for(ConsumerConfig),
             create_topics=self._recreate_topics,
+            test_failures=instance.failures,
         )
 
     async def _recreate_topics(self) -> Application:

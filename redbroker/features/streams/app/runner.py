@@ -58,6 +58,7 @@ from redbroker.features.streams.state.stores.cache import CacheLimit
 from redbroker.features.streams.storage.stored_task import LOST
 
 if TYPE_CHECKING:
+    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.app.config import StreamsConfig
     from redbroker.features.streams.run.tasks.commits import Position
 
@@ -100,6 +101,7 @@ class StreamRunner(Runner, RebalanceListener):
         config: StreamsConfig,
         settings: Mapping[str, Any],
         create_topics: Callable[[], Awaitable[Application]],
+        test_failures: NotedFailures | None,
     ) -> None:
         self.application_id = application_id
         self.name = f"The streams of {application_id}"
@@ -122,7 +124,7 @@ class StreamRunner(Runner, RebalanceListener):
         otel_api = load_opentelemetry()
         self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
         self._failed_records = StreamFailures(
-            plan, application_id, clock, config.timestamp_after_max_ms, self._troubles
+            plan, application_id, clock, config.timestamp_after_max_ms, self._troubles, test_failures
         )
         for warning in list_shape_warnings(plan, application_id, strict_order=config.strict_order):
             warning.log()
