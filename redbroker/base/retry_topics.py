@@ -1,6 +1,6 @@
-"""The names of the topics in which records wait for their next attempt: `orders.billing.retry-1`.
+"""The names of the topics for failed records: `orders.billing.retry-1` for a next attempt, and `billing.dlq`.
 
-The stem of such a name is the part before `.retry-N`.
+The stem of a retry topic's name is the part before `.retry-N`.
 """
 
 import hashlib
@@ -16,6 +16,8 @@ PART_LENGTH = 100
 """A name that begins with the group has up to this many characters of the group, and as many of the topic."""
 SIMPLE_LENGTH_MAX = 238
 """Length of topic and group together up to which `topic.group.retry-20` is a valid name."""
+VALID_GROUP = re.compile(r"[A-Za-z0-9._-]{1,245}")
+"""Group names for which `GROUP.dlq` is a valid name."""
 RERUN_SUFFIX = ".retry-0"
 """The end of the name of a topic with repairs: records that a user has sent to one group again."""
 RETRY_TOPIC = re.compile(r"(?P<stem>.+)\.retry-[0-9]+")
@@ -48,6 +50,19 @@ def format_group_retry_topic(topic: str, group: str, attempt: int) -> str:
     a topic with this name exists, all members of the group use it instead of `topic.group.retry-N`.
     """
     return f"{_make_group_first_stem(topic, group)}.retry-{attempt}"
+
+
+def list_own_dead_letter_topics(topic: str, group: str) -> list[str]:
+    """Return the possible names of the topic for the dead letters of a group without `dlq=`, the preferred one first.
+
+    That is `billing.dlq`, for all topics that the group reads. It has a hash if no topic can have the group's name, and
+    is left out if it is `topic` itself. The last name is only for this topic and group. All begin with the group, so
+    that they have the prefix of its team.
+    """
+    prefix = _make_valid_group(group)[:PART_LENGTH]
+    usual_name = f"{group}.dlq" if VALID_GROUP.fullmatch(group) else f"{prefix}.{_hash_names('', group)}.dlq"
+    spare_name = f"{prefix}.{_hash_names(topic, group)}.dlq"
+    return [spare_name] if usual_name == topic else [usual_name, spare_name]
 
 
 def list_rerun_topics(topic: str, group: str, existing: Collection[str], attempt: int = 0) -> list[str]:
@@ -161,8 +176,12 @@ def _simplify_group(group: str) -> str:
 
 def _make_group_first_stem(topic: str, group: str) -> str:
     """Return `group.topic.HASH`, with both names shortened, and only characters that a topic name can have."""
-    valid_group = re.sub(r"[^A-Za-z0-9._-]+", "-", group)
-    return f"{valid_group[:PART_LENGTH]}.{topic[:PART_LENGTH]}.{_hash_names(topic, group)}"
+    return f"{_make_valid_group(group)[:PART_LENGTH]}.{topic[:PART_LENGTH]}.{_hash_names(topic, group)}"
+
+
+def _make_valid_group(group: str) -> str:
+    """Return a group's name with hyphens for the characters that a topic name cannot have."""
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", group)
 
 
 def _hash_names(topic: str, group: str) -> str:

@@ -10,7 +10,7 @@ import pytest
 from tests.simulation.test_runs import ROOT, simulated
 
 RUNS = 48
-COPY = "send_copy(self._choose_sender(record), topic, record, headers, self.format_origin(record))"
+COPY = "send_copy(sender, topic, record, headers, name)"
 
 
 class Planted(NamedTuple):

@@ -10,13 +10,14 @@ from redbroker.base.command_lines import format_command
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import format_record_position
-from redbroker.client.failure_headers import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
+from redbroker.client.failure_headers import Headers, History, build_failure_headers
 from redbroker.client.types import ConsumerRecord, Sent
 
 log = logging.getLogger(__name__)
 
 SEND_AGAIN_S = 0.1
 """Delay before a copy is sent again, after the producer's `delivery_timeout_ms`."""
+NOW_DEAD = "%s is now a dead letter of the group %r (`%s`): %s"
 
 
 class ByteSender(Protocol):
@@ -49,30 +50,30 @@ async def send_to_dlq(
     group: str,
     before: History,
     failure_log: FailureLog,
-    source: str | None = None,
-    behind_offset: int | None = None,
-    hint: str = "",
+    hint: str,
 ) -> None:
-    """Store a record in the dead-letter topic, with the error in its headers, and log the command that shows it.
+    """Store a job in the dead-letter topic, with the error in its headers, and log the command that shows it.
 
-    `before` has the record's earlier attempts and its origin. `source` is the topic of the subscription. It differs
-    from that of the origin if the record has come with the headers of a failure, for example from a dead-letter topic.
-    `behind_offset` is that of an earlier record which waits for a retry, so that the group cannot commit this one.
-    `hint` ends the log line.
+    `before` has its earlier attempts and its origin. `hint` ends the log line.
     """
     name = format_record_position(before.topic, before.partition, before.offset)
     headers = build_failure_headers(record, error, group, before=before)
-    if source is not None and source != before.topic:
-        headers.append((SOURCE_HEADER, source.encode()))
-    if behind_offset is not None:
-        headers.append((BEHIND_HEADER, str(behind_offset).encode()))
     dead_letter = await send_copy(sender, dlq, record, headers, name)
-    if dead_letter.offset >= 0:
-        command = format_command("dlq show", dead_letter.topic, f"{dead_letter.partition}:{dead_letter.offset}")
-    else:  # it waits for a transaction, so it has no offset yet
-        command = format_command("dlq list", dead_letter.topic)
+    log_dead_letter(dead_letter, error, name=name, group=group, failure_log=failure_log, hint=hint)
+
+
+def log_dead_letter(
+    dead_letter: Sent, error: BaseException, *, name: str, group: str, failure_log: FailureLog, hint: str
+) -> None:
+    """Log that the record `name` has become a dead letter, and the command that shows it. `hint` ends the line."""
     cause = format_error(error) + format_error_location(error)
     if failure_log.is_reminder_due(error):  # the hint is only in the first of many lines
         cause += hint
-    message = "%s is now a dead letter of the group %r (`%s`): %s"
-    failure_log.add(log, logging.ERROR, error, message, name, group, command, cause)
+    failure_log.add(log, logging.ERROR, error, NOW_DEAD, name, group, format_show_command(dead_letter), cause)
+
+
+def format_show_command(dead_letter: Sent) -> str:
+    """Return the command that shows a dead letter."""
+    if dead_letter.offset < 0:  # it waits for a transaction, so it has no offset yet
+        return format_command("dlq list", dead_letter.topic)
+    return format_command("dlq show", dead_letter.topic, f"{dead_letter.partition}:{dead_letter.offset}")

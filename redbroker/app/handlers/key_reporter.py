@@ -4,7 +4,8 @@ import asyncio
 import heapq
 import logging
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import ReportRequest, catalog
@@ -33,6 +34,7 @@ from redbroker.engine.reports.outage_reports import REFRESH_S
 if TYPE_CHECKING:
     from redbroker.app.handlers.call.requested_records import RequestedRecords
     from redbroker.app.handlers.subscription import Subscription
+    from redbroker.app.topics.creation import AppTopics
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.engine.interface import ClientEngine
 
@@ -46,13 +48,15 @@ class KeyReporter:
         self,
         engine: ClientEngine,
         subscription: Subscription,
+        *,
+        topics: AppTopics,
         consumer: Consumer,
         executor: Executor,
         requested_records: RequestedRecords,
     ) -> None:
         self._engine = engine
         self._group = subscription.group
-        self._dlq = subscription.dlq
+        self._choose_dlq = partial(topics.choose_dead_letter_topic, subscription)
         self._consumer = consumer
         self._executor = executor
         self._requested_records = requested_records
@@ -99,19 +103,22 @@ class KeyReporter:
         request = ReportRequest(self._group, options={"member": member_id})
         asked_ms = self._executor.now_ms()
         rows = await load_report(self._engine, catalog.GROUP_KEY_REQUESTS, load_requests, request)
-        if await self._requests.begin_new(rows or [], asked_ms, has_dlq=self._dlq is not None):
+        if await self._requests.begin_new(rows or [], asked_ms):
             await asyncio.sleep(GAP_S)  # quick attempts show in this report already
 
     async def _give_up_requested_records(self, member_id: str) -> None:
-        """Give up the single failed records for which operators have asked this member. That needs a `dlq`."""
-        if not (self._dlq and self._executor.waiting_key_count):
+        """Give up the single failed records for which a command or console of 0.12.0 has asked this member.
+
+        Such a request stays for a minute. It is carried out in each round, until the dead letter is stored or refused.
+        """
+        if not self._executor.waiting_key_count:
             return
         request = ReportRequest(self._group, options={"member": member_id})
         positions = await load_names(self._engine, catalog.GROUP_GIVEN_UP, load_given_up, request)
         if not positions:
             return
-        for position in positions:
-            topic, number, offset = parse_position(position)
+        refused = {(*work.partition, wait.offset) for work, _, wait in self._executor.iter_waits() if wait.refusal}
+        for topic, number, offset in set(map(parse_position, positions)) - refused:
             partition = TopicPartition(topic, number)
             if self._executor.run_soon(partition, offset):  # it runs once more, and is a dead letter if that fails
                 self._requested_records.give_up(partition, offset)
@@ -125,7 +132,7 @@ class KeyReporter:
         self._requests.update_answers()
         keys = _choose_keys(self._executor)
         await self._store_former_keys(member_id, keys)
-        key_report = KeyReport(self._executor.waiting_key_count, self._dlq, keys)
+        key_report = KeyReport(self._executor.waiting_key_count, self._choose_dlq(), keys)
         reports = {member_id + NAME_SUFFIX: encode_key_report(key_report)}
         answers = dict(self._requests.answers)
         if self._requests.is_busy or answers != self._stored_answers:
@@ -144,7 +151,7 @@ class KeyReporter:
         ended_keys = [key for key in self._keys_needing_fix if (key.topic, key.partition) not in partitions]
         if ended_keys:
             former_keys = [*ended_keys, *self._former_keys][:KEYS_MAX]
-            report = encode_key_report(KeyReport(len(former_keys), self._dlq, former_keys))
+            report = encode_key_report(KeyReport(len(former_keys), self._choose_dlq(), former_keys))
             await self._engine.store_group_reports(self._group, "outages", {member_id + FORMER_SUFFIX: report})
             self._former_keys = former_keys
         self._keys_needing_fix = [key for key in keys if key.needs_fix(time.time() * 1000)]
@@ -153,20 +160,22 @@ class KeyReporter:
 def _choose_keys(executor: Executor) -> list[ReportedKey]:
     """Return the waiting keys to show to operators: the oldest of each cause in turn.
 
-    A cause is an error without its message. So a frequent error does not hide a rare one.
+    A cause is an error without its message. So a frequent error does not hide a rare one. Keys whose dead letter is
+    refused have turns of their own.
     """
-    counts = defaultdict[str, int](int)
-    candidates = defaultdict[str, list[WaitingKey]](list)
+    counts = Counter[str]()
+    candidates = defaultdict[tuple[str, bool], list[WaitingKey]](list)
     for work in executor.list_works():
-        own_counts = defaultdict[str, int](int)
+        own_counts = defaultdict[tuple[str, bool], int](int)
         for key, wait in work.waiting.waits.items():  # the oldest first. There can be 100,000, so do little for each
-            own_counts[wait.cause] += 1
-            if own_counts[wait.cause] <= KEYS_MAX:
-                candidates[wait.cause].append(describe_wait(work, key, wait))
-        for cause, count in own_counts.items():
+            kind = (wait.cause, bool(wait.refusal))
+            own_counts[kind] += 1
+            if own_counts[kind] <= KEYS_MAX:
+                candidates[kind].append(describe_wait(work, key, wait))
+        for (cause, _), count in own_counts.items():
             counts[cause] += count
     key_lists = []
-    for cause, keys in candidates.items():
+    for (cause, _), keys in candidates.items():
         oldest = heapq.nsmallest(KEYS_MAX, keys, key=lambda key: key.since_ms)
         key_lists.append([_describe_key(key, cause, counts[cause]) for key in oldest])
     key_lists.sort(key=lambda keys: keys[0].since_ms)
@@ -188,4 +197,5 @@ def _describe_key(key: WaitingKey, cause: str, cause_count: int) -> ReportedKey:
         cause=hide_secrets(cause),
         cause_count=cause_count,
         due_ms=None if key.is_outage else round(time.time() * 1000) + key.backoff_left_ms,
+        refusal=hide_secrets(key.refusal),
     )

@@ -3,11 +3,11 @@
 import asyncio
 from collections import Counter, deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, get_args
 
 from redbroker.base.error_text import hide_secrets
 from redbroker.base.types import format_record_position, split_into_chunks
-from redbroker.engine.reports.key_requests import Answer
+from redbroker.engine.reports.key_requests import Action, Answer
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.key_requests import RequestRow
@@ -63,18 +63,18 @@ class KeyRequests:
         """Whether a request still waits for the attempts that it has started."""
         return bool(self._open)
 
-    async def begin_new(self, rows: Sequence[RequestRow], asked_ms: int, *, has_dlq: bool) -> bool:
+    async def begin_new(self, rows: Sequence[RequestRow], asked_ms: int) -> bool:
         """Begin the new requests of operators, and return whether there were any. They were loaded after `asked_ms`.
 
         A request tries waiting keys now, or gives them up: one more failure then makes a dead letter. It concerns only
-        keys that had failed when it was made. One that cannot be carried out gets no keys, and so an empty answer.
+        keys that had failed when it was made. One with an unknown action gets no keys, and so an empty answer.
         """
         new_rows = [row for row in rows if row["id"] not in self._begun_ids]
         for row in new_rows:
             self._begun_ids.append(row["id"])
             gives_up = row["action"] == "give-up"
-            can_carry_out = has_dlq if gives_up else row["action"] == "try-now"
-            keys = await self._choose_keys(row, until_ms=asked_ms - row["age_ms"]) if can_carry_out else []
+            is_known = row["action"] in get_args(Action)
+            keys = await self._choose_keys(row, until_ms=asked_ms - row["age_ms"]) if is_known else []
             self._open[row["id"]] = OpenRequest(gives_up, self._start(keys, gives_up=gives_up), Counter())
         return bool(new_rows)
 
@@ -132,7 +132,8 @@ class KeyRequests:
         """Return an operator's request with the outcomes of the attempts that have ended, and without their keys.
 
         Each failure gives a record a new `Wait`. A record that is to be given up becomes a dead letter when it fails.
-        If it waits again instead, it had failed just before the request, so start it once more.
+        If it waits again instead, its dead letter is refused. Or it had failed just before the request, so start it
+        once more.
         """
         counts = request.counts.copy()
         pending_keys = []
@@ -145,7 +146,7 @@ class KeyRequests:
                 outcome = self._requested_records.get_outcome(work.partition, chosen.wait.offset)
                 counts[outcome] += 1
                 self._requested_records.end_giving_up(work.partition, chosen.wait.offset)
-            elif has_failed_again and not request.gives_up:
+            elif has_failed_again and (wait.refusal or not request.gives_up):
                 counts["failed"] += 1
             elif work.is_removed and chosen.key not in work.backlog.running_keys:  # its partition is revoked
                 counts["moved"] += 1

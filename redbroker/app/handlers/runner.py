@@ -20,6 +20,7 @@ from redbroker.app.calls.outage_watch import OutageWatch
 from redbroker.app.calls.probes import Probes
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.call.batch_processor import BatchProcessor
+from redbroker.app.handlers.call.dead_letters import DeadLetters
 from redbroker.app.handlers.call.decoder import RecordDecoder
 from redbroker.app.handlers.call.failed_attempts import FailedAttempts
 from redbroker.app.handlers.call.handler_functions import HandlerFunctions
@@ -155,7 +156,7 @@ class SubscriptionRunner(Runner):
         self._record_outages = RecordOutages(
             subscription, self.outages, self._requested_records, is_trial=self.executor.is_trial
         )
-        self._processor = self._make_processor(sender, is_idempotent=instance.producer.config.enable_idempotence)
+        self._processor = self._make_processor(sender, instance)
 
         # Reading.
         self._loader = RecordLoader(connection, owner)
@@ -167,7 +168,14 @@ class SubscriptionRunner(Runner):
         self._committer = Committer(
             subscription.group, consumer=consumer, reader=self.reader, commits=self.commits, buffer=self.buffer
         )
-        self._key_reporter = KeyReporter(engine, subscription, consumer, self.executor, self._requested_records)
+        self._key_reporter = KeyReporter(
+            engine,
+            subscription,
+            topics=instance.topics,
+            consumer=consumer,
+            executor=self.executor,
+            requested_records=self._requested_records,
+        )
         self._finished_retries = FinishedRetries(engine, consumer, subscription)
         self._deleted_topics = DeletedTopics(
             self.name, subscription.topic.name, engine.topics, consumer, self.reader.find_unfinished_offset
@@ -404,9 +412,20 @@ class SubscriptionRunner(Runner):
             on_last_call=lambda: sender.stop_gathering(subscription.options["to"]),
         )
 
-    def _make_processor(self, sender: Sender, *, is_idempotent: bool) -> Processor:
+    def _make_processor(self, sender: Sender, instance: RunningInstance) -> Processor:
         """Return the part that handles one record or batch, and decides what happens if that fails."""
         subscription = self.subscription
+        dead_letters = DeadLetters(
+            subscription,
+            topics=instance.topics,
+            chain=self._chain,
+            sender=sender,
+            buffer=self.buffer,
+            outages=self._record_outages,
+            requested_records=self._requested_records,
+            done_notes=self._done_notes,
+            executor=self.executor,
+        )
         failed_attempts = FailedAttempts(
             subscription,
             functions=self._functions,
@@ -416,14 +435,14 @@ class SubscriptionRunner(Runner):
             outages=self._record_outages,
             requested_records=self._requested_records,
             problems=self.failed_work,
-            done_notes=self._done_notes,
-            executor=self.executor,
+            dead_letters=dead_letters,
         )
         decoder = RecordDecoder(
             subscription,
             functions=self._functions,
             chain=self._chain,
             failed_attempts=failed_attempts,
+            dead_letters=dead_letters,
             ledgers=self._skipped_events.ledgers,
         )
         parts = CallParts(
@@ -438,11 +457,13 @@ class SubscriptionRunner(Runner):
             key_guard=KeyGuard(subscription.topic.name, self.executor.list_running),
             outages=self._record_outages,
             failed_attempts=failed_attempts,
+            dead_letters=dead_letters,
             problems=self.failed_work,
         )
         if subscription.batch is not None:
             return BatchProcessor(parts, restart_call_timer=self.executor.restart_call_timer)
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
+        is_idempotent = instance.producer.config.enable_idempotence
         return RecordProcessor(parts, start_next_handler=self.executor.release if is_idempotent else None)
 
     def _make_reader(self, clock: Clock) -> RecordReader:

@@ -16,7 +16,12 @@ from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, check_whole_number
 from redbroker.base.callables import resolve_signature
 from redbroker.base.durations import Duration, parse_time_limit_s, parse_wait_s, to_ms, to_seconds
-from redbroker.base.retry_topics import build_retry_pattern, choose_retry_topic, format_group_retry_topic
+from redbroker.base.retry_topics import (
+    build_retry_pattern,
+    choose_retry_topic,
+    format_group_retry_topic,
+    list_own_dead_letter_topics,
+)
 from redbroker.base.types import check_group_id
 from redbroker.client.config import build_configs
 from redbroker.engine.metadata.topic import check_topic_argument
@@ -242,9 +247,9 @@ class Subscription:
         return self.options["dlq"]
 
     @property
-    def dead_letter_topic(self) -> str:
-        """The topic for its dead letters: `dlq`, or else the group's own."""
-        return self.dlq or f"{re.sub(r'[^A-Za-z0-9._-]+', '-', self.group)[:200]}.dlq"
+    def dead_letter_topics(self) -> list[str]:
+        """The possible names of the topic for its dead letters: `dlq`, or else the group's own. `AppTopics` chooses."""
+        return [self.dlq] if self.dlq else list_own_dead_letter_topics(self.topic.name, self.group)
 
     @property
     def makes_dead_letters(self) -> bool:

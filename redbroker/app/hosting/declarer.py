@@ -108,8 +108,9 @@ class Declarer:
         queue_names = {topic: name for name, queue in queues for topic in queue.options.topics}
         # A flow without a group is a write. The topics of a queue count under its name.
         topics = {queue_names.get(flow.topic, flow.topic) for flow in self._flows if not flow.group}
-        for reader in (*declared.subscriptions, *(queue.options for _, queue in queues)):
-            topics -= {reader.dlq, *reader.retry_topics}
+        for subscription in declared.subscriptions:
+            topics -= {*subscription.dead_letter_topics, *subscription.retry_topics}
+        topics -= {queue.options.dlq for _, queue in queues}
         return sorted(topics, key=lambda topic: (topic not in declared.topics, topic))[:SENT_TOPICS_MAX]
 
     async def _declare(self) -> None:

@@ -1,5 +1,8 @@
 """Creates the topics of an app: those it declares or subscribes to, and their retry and dead-letter topics.
 
+The dead-letter topic of a group without `dlq=` is created only for its first dead letter. Until then, nothing asks the
+cluster for it, so a service needs no permission for it.
+
 An existing topic is not changed. If it differs from its declaration, `differences.py` warns. Only
 topics for the app's own work get configs that they lack: see `own_topics.py`.
 """
@@ -8,18 +11,20 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from redbroker.app.topics.declared import DeclaredTopic, Subscriber, TopicReader
 from redbroker.app.topics.differences import warn_if_configs_differ, warn_if_partitions_differ
 from redbroker.app.topics.durability import ensure_as_durable
 from redbroker.app.topics.own_topics import add_missing_configs, add_missing_work_configs, build_dead_letter_configs
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.work_topics import READABLE_BYTES, WORK_TOPIC_CONFIGS, FailureTopic
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 from redbroker.settings.kafka_configs.values import ConfigValue
 
 if TYPE_CHECKING:
+    from redbroker.client.remote.engine import RemoteEngine
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
@@ -40,10 +45,12 @@ class AppTopics:
         self._engine = engine
         self._declared = declared
         self._readers = [*subscriptions, *queues]
+        self._subscriptions = subscriptions
         self._queues = queues
         self._fallback_names: dict[str, str] = {}  # of retry topics, if there is no permission for the usual name
         for subscription in subscriptions:
             self._fallback_names.update(subscription.fallback_retry_topics)
+        self._prepared: dict[str, Subscriber] = {}  # the groups' own dead-letter topics that were needed so far
         self._creation_lock = asyncio.Lock()
 
     async def create(self) -> None:
@@ -90,6 +97,62 @@ class AppTopics:
             if any(reader.has_work_in(name) for reader in self._readers):
                 await add_missing_work_configs(topics, topic)
 
+    def choose_dead_letter_topic(self, subscription: Subscriber) -> str:
+        """Return the name of the topic for the dead letters of a subscription. It may not exist yet."""
+        *usual_names, last_name = subscription.dead_letter_topics
+        return next((name for name in usual_names if not self._is_taken(name)), last_name)
+
+    def _is_taken(self, name: str) -> bool:
+        """Return whether a group cannot keep its dead letters under this name, because it serves something else."""
+        if any(queue.dlq == name for queue in self._queues):  # `queue delete` would delete them
+            return True
+        topics = self._engine.topics.all()  # `get` would ask the brokers for the topic from now on
+        if name in topics:
+            return topics[name].compacted  # it would keep only the last one of each key
+        return name.replace(".", "_") in (other.replace(".", "_") for other in topics)  # these cannot both exist
+
+    async def prepare_dead_letter_topic(self, subscription: Subscriber) -> str:
+        """Return the name of the topic for a dead letter of a subscription. Create it if it is the group's own.
+
+        Raises KafkaError if that fails, or if this login may not write to it.
+        """
+        if subscription.dlq:  # the start has created it
+            return subscription.dlq
+        async with self._creation_lock:
+            name = self.choose_dead_letter_topic(subscription)
+            if name not in self._prepared or name not in self._engine.topics.all():
+                await self._create_dead_letter_topic(name, subscription)
+                self._prepared[name] = subscription
+        return name
+
+    async def _create_dead_letter_topic(self, name: str, subscription: Subscriber) -> None:
+        """Create a group's own dead-letter topic, for the records of all its topics, and check that it can be used."""
+        topics = self._engine.topics
+        declared = subscription.topic
+        source = await topics.ensure(declared.name, declared.new_partitions, declared.configs)
+        sharing_names = [other.topic.name for other in self._subscriptions if name in other.dead_letter_topics]
+        sources = [source, *filter(None, map(topics.get, sharing_names))]
+        needs = FailureTopic(sources, build_dead_letter_configs(source))
+        try:
+            await self._create_failure_topic(name, needs)
+        except KafkaError as error:
+            if error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED:  # it names only the first of several permissions
+                raise self._explain_missing_permissions(name) from None
+            raise
+        if not await topics.may_write(name):  # with `exactly_once`, only the transaction would find that out
+            raise self._explain_missing_permissions(name)
+
+    def _explain_missing_permissions(self, name: str) -> KafkaError:
+        """Return the error for a login that may not create or write to a topic, with one command that grants both."""
+        principal = cast("RemoteEngine", self._engine).brokers.principal  # only the Kafka port checks permissions
+        options = ["-o", "create", "-o", "write", "--topic", name]
+        command = format_command("acl add", principal.removeprefix("User:"), options=options)
+        return KafkaError(
+            ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+            f"{principal} needs the permissions Create Topic and Write Topic. Unless an ACL denies them, an"
+            f" administrator can add them: {command}",
+        )
+
     async def create_again(self, name: str) -> None:
         """Create a topic of this app that was deleted, as declared. Errors are ignored."""
         with contextlib.suppress(KafkaError):  # the producer tries it again and reports the error
@@ -106,6 +169,9 @@ class AppTopics:
     async def _create_if_missing(self, name: str) -> None:
         """Create a topic as declared if it is one of this app, is missing, and may be created. Raises KafkaError."""
         topics = self._engine.topics
+        if name in self._prepared:
+            await self.prepare_dead_letter_topic(self._prepared[name])
+            return
         belongs_to_app = name in self._declared or any(
             name in (reader.dlq, reader.topic.name, *reader.retry_topics, *self._fallback_names.values())
             for reader in self._readers

@@ -25,6 +25,8 @@ LASTING_MS = 20_000
 KEYS_MAX = 50
 """Keys in one report: the oldest ones of each cause."""
 ROWS_BYTES_MAX = 32_768
+REFUSAL_CHARACTERS = 1_000
+"""Enough for a command with two long names at its end."""
 
 
 class ReportedKey(NamedTuple):
@@ -45,6 +47,8 @@ class ReportedKey(NamedTuple):
     """How many keys of the member wait with this cause."""
     due_ms: int | None = None
     """When its next attempt comes. None in an outage, where only a few keys are tried."""
+    refusal: str = ""
+    """Why its dead letter or its copy for a retry topic cannot be stored, if it waits for that."""
 
     @property
     def position(self) -> tuple[str, int, int]:
@@ -59,6 +63,7 @@ class KeyReport(NamedTuple):
 
     key_count: int
     dlq: str | None
+    """The topic for its dead letters, which may not exist yet. None for a handler of 0.12.0 without `dlq=`."""
     oldest: list[ReportedKey]
 
 
@@ -78,7 +83,8 @@ def encode_key_report(report: KeyReport) -> bytes:
     rows = []
     nbytes = 0
     for key in report.oldest[:KEYS_MAX]:
-        row = tuple(key._replace(reason=shorten(key.reason), cause=shorten(key.cause)))
+        refusal = shorten(key.refusal, REFUSAL_CHARACTERS)
+        row = tuple(key._replace(reason=shorten(key.reason), cause=shorten(key.cause), refusal=refusal))
         nbytes += len(orjson.dumps(row))
         if nbytes > ROWS_BYTES_MAX:
             break
@@ -100,13 +106,14 @@ def decode_key_report(report: bytes) -> KeyReport | None:
 
 
 def _decode_key(row: object) -> ReportedKey | None:
-    """Return a waiting key from its row, or None if that is malformed. An invalid `due_ms` only becomes None."""
+    """Return a waiting key from its row, or None if that is malformed. An invalid later field gets its default."""
     match row:
         case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), _, *_]:
             if 0 <= since_ms <= TIME_MS_MAX:
-                key = ReportedKey._make(row[: len(ReportedKey._fields)])
+                key = ReportedKey._make([*row, ""][: len(ReportedKey._fields)])  # 0.12.0 reports no refusal
                 has_due_time = isinstance(key.due_ms, int) and 0 <= key.due_ms <= TIME_MS_MAX
-                return key if has_due_time else key._replace(due_ms=None)
+                refusal = key.refusal if isinstance(key.refusal, str) else ""
+                return key._replace(due_ms=key.due_ms if has_due_time else None, refusal=refusal)
     return None
 
 

@@ -41,7 +41,7 @@ class Answer(NamedTuple):
     dead: int = 0
     succeeded: int = 0
     failed: int = 0
-    """They have failed again, and have a further attempt."""
+    """They have failed again, and still wait. If they were given up, their dead letters are refused."""
     moved: int = 0
     """Their partition has left the member before their attempt ended."""
     pending: int = 0

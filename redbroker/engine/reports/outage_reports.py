@@ -48,10 +48,10 @@ def encode_report(outages: Iterable[ReportedOutage]) -> bytes:
     return orjson.dumps(rows) if rows else b""
 
 
-def shorten(text: str) -> str:
-    """Return the text within `TEXT_CHARACTERS`, with `?` for what UTF-8 cannot encode."""
-    if len(text) > TEXT_CHARACTERS:
-        text = text[: TEXT_CHARACTERS - 1] + "…"
+def shorten(text: str, length_max: int = TEXT_CHARACTERS) -> str:
+    """Return the text within `length_max` characters, with `?` for what UTF-8 cannot encode."""
+    if len(text) > length_max:
+        text = text[: length_max - 1] + "…"
     return text.encode(errors="replace").decode()
 
 

@@ -7,11 +7,12 @@ from typing import Any
 
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.handler import Handler
+from redbroker.app.handlers.call.dead_letters import DeadLetters, RefusedLetter
 from redbroker.app.handlers.call.failed_attempts import FailedAttempts, FailedRecord
 from redbroker.app.handlers.call.handler_functions import HandlerFunctions, decode_with_type
 from redbroker.app.handlers.commit.partition_ledger import PartitionLedger
 from redbroker.app.handlers.event_group import EventGroup
-from redbroker.app.handlers.order.partition_work import NotDone
+from redbroker.app.handlers.order.partition_work import raise_if_waiting
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.values.value_types import format_type
 from redbroker.base.command_lines import format_command
@@ -42,12 +43,14 @@ class RecordDecoder:
         functions: HandlerFunctions,
         chain: Chain,
         failed_attempts: FailedAttempts,
+        dead_letters: DeadLetters,
         ledgers: Mapping[TopicPartition, PartitionLedger],
     ) -> None:
         self._subscription = subscription
         self._handlers = functions.by_type
         self._chain = chain
         self._failed_attempts = failed_attempts
+        self._dead_letters = dead_letters
         self._ledgers = ledgers
         self._logged_types: set[str] = set()
         self._reminders = Reminders(log)
@@ -56,9 +59,12 @@ class RecordDecoder:
         """Return the handler for a record, and the record with the types of its topic.
 
         Return None if the record is done without a handler: it is undecodable and was skipped or made a dead letter,
-        it is a retry of another group, or its type has no handler.
-        Raises `NotDone` if an undecodable record must wait for its next attempt.
+        only its dead letter was missing, it is a retry of another group, or its type has no handler.
+        Raises `NotDone` if the record must wait, because it is undecodable or its dead letter is refused.
         """
+        if type(record) is RefusedLetter:
+            raise_if_waiting(await self._dead_letters.store_again(record))
+            return None
         topic = self._subscription.topic
         if isinstance(record.value, BrokenBatchError):  # it stands for a whole stored batch that is corrupt
             await self._handle_undecodable(record, record.value)
@@ -80,10 +86,7 @@ class RecordDecoder:
     async def _wait_for_fix(self, record: ConsumerRecord, error: Exception) -> None:
         """Raise `NotDone` for a record that cannot be decoded, so that it waits, unless an operator has given it up."""
         attempt = find_earlier_attempts(record, self._subscription.topic.name).attempts + 1
-        failure = await self._failed_attempts.wait_for_fix(FailedRecord(record, attempt, error))
-        if failure is None:
-            return
-        raise NotDone([failure]) from None
+        raise_if_waiting(await self._failed_attempts.wait_for_fix(FailedRecord(record, attempt, error)))
 
     async def _handle_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
         """Do what the option `undecodable` says: let the record wait, make it a dead letter, or skip it."""
@@ -94,7 +97,7 @@ class RecordDecoder:
         error.__traceback__ = None  # it contains none of the user's code
         self._chain.note_failure(record, error)
         if policy == "dead-letter":
-            await self._failed_attempts.send_to_dlq(record, error)
+            raise_if_waiting(await self._dead_letters.store(record, error))
         else:
             self._chain.counts.skipped += 1
             if ledger := self._ledgers.get(TopicPartition(record.topic, record.partition)):

@@ -1,32 +1,33 @@
 """Decides what becomes of a record whose attempt has failed, and carries that out.
 
     it has another attempt ──► it waits in its place; with `keep_order=False`, a copy goes to a retry topic instead
-    it has none ──► a copy goes to the dead-letter topic
+    it has none ──► a copy goes to the dead-letter topic: see `dead_letters.py`
 
+If the cluster refuses a copy, the record waits in its place instead.
 A failure that an outage explains uses no attempt, and does not come here: see `record_outages.py`.
 """
 
+import logging
 from typing import NamedTuple
 
 from redbroker.app.calls.chain import Chain
-from redbroker.app.calls.failed_records import ByteSender, send_copy, send_to_dlq
+from redbroker.app.calls.failed_records import send_copy
 from redbroker.app.calls.failures import Failures
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.outage_watch import FailureOutcome, format_reason
+from redbroker.app.handlers.call.dead_letters import REFUSED, DeadLetters
 from redbroker.app.handlers.call.handler_functions import HandlerFunctions
 from redbroker.app.handlers.call.record_outages import RecordOutages
 from redbroker.app.handlers.call.requested_records import RequestedRecords
 from redbroker.app.handlers.call.retry_log import RetryLog
-from redbroker.app.handlers.commit.done_notes import DoneNotes
-from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Sender
+from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import choose_retry_topic
-from redbroker.base.types import TopicPartition, format_record_position
-from redbroker.client.errors import BrokenBatchError
+from redbroker.base.types import format_record_position
 from redbroker.client.failure_headers import (
     AT_FAULT_HEADER,
     RetriedRecord,
@@ -34,6 +35,8 @@ from redbroker.client.failure_headers import (
     find_earlier_attempts,
 )
 from redbroker.client.types import ConsumerRecord
+
+log = logging.getLogger(__name__)
 
 
 class FailedRecord(NamedTuple):
@@ -62,8 +65,7 @@ class FailedAttempts:
         outages: RecordOutages,
         requested_records: RequestedRecords,
         problems: Failures,
-        done_notes: DoneNotes,
-        executor: Executor,
+        dead_letters: DeadLetters,
     ) -> None:
         self._subscription = subscription
         self._retry = subscription.retry
@@ -74,8 +76,7 @@ class FailedAttempts:
         self._outages = outages
         self._requested_records = requested_records
         self._problems = problems
-        self._done_notes = done_notes
-        self._executor = executor
+        self._dead_letters = dead_letters
         self._retry_log = RetryLog(subscription, chain.failure_log)
 
     def has_next_attempt(self, failed: FailedRecord) -> bool:
@@ -101,13 +102,12 @@ class FailedAttempts:
         has_next_attempt = not is_last and self.has_next_attempt(failed)
         self._note_problem(failed, handler, has_next_attempt=has_next_attempt)
         if not has_next_attempt:
-            await self.send_to_dlq(failed.record, failed.error)
-            return None
-        waiting = None
+            return await self._give_up(failed, is_last=is_last)
+        waiting: Failure | None
         if self._retry.keep_order:  # it waits in memory, and holds up the later records of its key
             waiting = self._describe_wait(failed)
         else:
-            await self._send_to_retry_topic(failed)
+            waiting = await self._send_to_retry_topic(failed)
         self._chain.counts.retried += 1
         self._retry_log.add(self.format_origin(failed.record), failed.attempt, failed.error)
         return waiting
@@ -122,33 +122,22 @@ class FailedAttempts:
         self._retry_log.add(self.format_origin(failed.record), failed.attempt, failed.error, waits_for_fix=True)
         return self._describe_wait(failed)
 
-    async def send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
-        """Store the record in the dead-letter topic, with the error in its headers."""
-        if isinstance(record.value, BrokenBatchError):  # it stands for a whole stored batch that is corrupt
-            record = record._replace(value=record.value.batch)
-        source = self._subscription.topic.name
-        history = find_earlier_attempts(record, source)
-        await send_to_dlq(
-            self._choose_sender(record),
-            self._subscription.dead_letter_topic,
-            record,
-            error,
-            group=self._subscription.group,
-            before=history,
-            failure_log=self._chain.failure_log,
-            source=source,
-            behind_offset=self._find_waiting_offset_before(record),
-            hint=self._outages.format_hint(error, self._retry),
-        )
-        self._chain.counts.dead += 1
-        self._requested_records.note_sent_away(record, "dead")  # for an operator who has asked to try or give it up
-
     def format_origin(self, record: ConsumerRecord) -> str:
         """Return the position of a record for log lines. In a retry topic, it is still that of the original record."""
         original = find_earlier_attempts(record, self._subscription.topic.name)
         return format_record_position(original.topic, original.partition, original.offset)
 
     # --- inside --------------------------------------------------------------------------------------------------
+
+    async def _give_up(self, failed: FailedRecord, *, is_last: bool) -> Failure | None:
+        """Make a record a dead letter. If that is refused, return how it waits.
+
+        A record that only an operator has given up then keeps its attempts, because one of them may still succeed.
+        """
+        waiting = await self._dead_letters.store(failed.record, failed.error)
+        if waiting is None or is_last or not self._retry.again(failed.attempt, failed.error):
+            return waiting
+        return self._describe_wait(failed)._replace(refusal=waiting.refusal)
 
     def _describe_wait(self, failed: FailedRecord) -> Failure:
         """Return how a record waits in memory for its next attempt. It gets the headers that a retry would have."""
@@ -162,16 +151,25 @@ class FailedAttempts:
             delay_s=self._retry.pause_s(failed.attempt),
         )
 
-    async def _send_to_retry_topic(self, failed: FailedRecord) -> None:
-        """Store a copy of a failed record in the retry topic for its next attempt."""
+    async def _send_to_retry_topic(self, failed: FailedRecord) -> Failure | None:
+        """Store a copy of a failed record in its retry topic. If that is refused, return how it waits in its place."""
         record = failed.record
         subscription = self._subscription
         headers = self._build_retry_headers(failed)
         existing_topics = self._sender.engine.topics.all()
         number = min(failed.attempt, USUAL_ATTEMPTS_MAX)
         topic = choose_retry_topic(subscription.topic.name, subscription.group, number, existing_topics)
-        await send_copy(self._choose_sender(record), topic, record, headers, self.format_origin(record))
+        name = self.format_origin(record)
+        sender = self._sender if self._buffer is None else self._buffer.results_of(record)
+        try:
+            await send_copy(sender, topic, record, headers, name)
+        except KafkaError as refusal:
+            explanation = f"The retry cannot be stored in {topic}: {refusal.message}"
+            waiting = self._describe_wait(failed)
+            self._chain.failure_log.add(log, logging.ERROR, failed.error, REFUSED, name, waiting.reason, explanation)
+            return waiting._replace(refusal=explanation)
         self._requested_records.note_sent_away(record, "failed")  # for an operator who has asked to try it now
+        return None
 
     def _build_retry_headers(self, failed: FailedRecord) -> list[tuple[str, bytes | None]]:
         """Return the headers for the next attempt of a record. They have its origin, its error, and when it is due."""
@@ -184,23 +182,6 @@ class FailedAttempts:
         if self._outages.is_at_fault(record):
             headers.append((AT_FAULT_HEADER, b"1"))
         return headers
-
-    def _choose_sender(self, record: ConsumerRecord) -> ByteSender:
-        """Return what sends the copies of a failed record. With `exactly_once`, they are stored with its offset."""
-        return self._sender if self._buffer is None else self._buffer.results_of(record)
-
-    def _find_waiting_offset_before(self, record: ConsumerRecord) -> int | None:
-        """Return the offset of an earlier record that waits, if no commit can cover `record` until that one is done.
-
-        The dead letter of `record` is then stored long before its commit, and a crash may store it a second time.
-        """
-        if self._buffer is not None:  # with `exactly_once`, a dead letter is stored together with its commit
-            return None
-        partition = TopicPartition(record.topic, record.partition)
-        # A record is "held" if the offset cannot pass it, and the metadata of a commit cannot list it as done either.
-        if not self._done_notes.is_held(partition, record.offset):
-            return None
-        return self._executor.find_failed_before(record)
 
     def _note_problem(self, failed: FailedRecord, handler: Handler | None, *, has_next_attempt: bool) -> None:
         """Add a failed attempt to the problems that operators see. If its handler is unknown, name all functions."""

@@ -14,12 +14,14 @@ from typing import Any
 
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.failures import Failures
+from redbroker.app.handlers.call.dead_letters import DeadLetters
 from redbroker.app.handlers.call.decoder import RecordDecoder
 from redbroker.app.handlers.call.failed_attempts import FailedAttempts
 from redbroker.app.handlers.call.handler_functions import HandlerFunctions
 from redbroker.app.handlers.call.record_outages import RecordOutages
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
 from redbroker.app.handlers.order.key_guard import KeyGuard
+from redbroker.app.handlers.order.partition_work import raise_if_waiting
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Sender
@@ -55,6 +57,7 @@ class CallParts:
     key_guard: KeyGuard
     outages: RecordOutages
     failed_attempts: FailedAttempts
+    dead_letters: DeadLetters
     problems: Failures
     """Counts successes and failures for the list of problems."""
 
@@ -75,6 +78,7 @@ class Processor(ABC):
         self._key_guard = parts.key_guard
         self._outages = parts.outages
         self._failed_attempts = parts.failed_attempts
+        self._dead_letters = parts.dead_letters
         self._problems = parts.problems
 
     @abstractmethod
@@ -100,7 +104,7 @@ class Processor(ABC):
             if may_deliver:
                 await self._deliver(record, span)
             else:
-                await self._failed_attempts.send_to_dlq(record, DeliveryLimitError(limit))
+                raise_if_waiting(await self._dead_letters.store(record, DeliveryLimitError(limit)))
 
     async def _confirm_session(self) -> None:
         """If the event loop was blocked for longer than the session, wait for the group's next response.

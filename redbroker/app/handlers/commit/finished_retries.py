@@ -115,8 +115,8 @@ class FinishedRetries:
         stored.
         """
         retentions_ms = [DEAD_LETTER_RETENTION_MS]
-        for name in (self._subscription.topic.name, self._subscription.dlq):
-            topic = self._engine.topics.get(name) if name else None
+        for name in (self._subscription.topic.name, *self._subscription.dead_letter_topics):
+            topic = self._engine.topics.all().get(name)  # `get` would ask the brokers for one that is not needed yet
             if topic is not None and topic.defaults is not HIDDEN_CONFIGS:  # else this login may not see its retention
                 retentions_ms.append(topic.retention_ms)
         if min(retentions_ms) < 0:  # no limit

@@ -44,6 +44,7 @@ class WaitingKey(NamedTuple):
     record_count: int
     is_outage: bool
     backoff_left_ms: int
+    refusal: str
 
 
 @dataclass(slots=True)
@@ -566,4 +567,5 @@ def describe_wait(work: PartitionWork, key: Key, wait: Wait) -> WaitingKey:
         record_count=work.backlog.count_records(key),
         is_outage=wait.outcome is not FailureOutcome.COUNTS,
         backoff_left_ms=max(0, wait.due_ms - work.now_ms()),
+        refusal=wait.refusal,
     )

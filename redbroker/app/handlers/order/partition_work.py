@@ -23,6 +23,8 @@ class Failure(NamedTuple):
     reason: str
     attempts: int
     delay_s: float = 0.0
+    refusal: str = ""
+    """Why its dead letter or its copy for a retry topic cannot be stored, if it waits for that."""
 
 
 class NotDone(BaseException):
@@ -40,6 +42,12 @@ class NotDone(BaseException):
     def offsets(self) -> set[int]:
         """The offsets of all records that are left to do."""
         return {failure.record.offset for failure in self.failures} | {record.offset for record in self.others}
+
+
+def raise_if_waiting(failure: Failure | None) -> None:
+    """End the call with `NotDone` if a record must wait. None stands for one that is done."""
+    if failure is not None:
+        raise NotDone([failure]) from None
 
 
 class Limits(NamedTuple):
@@ -339,6 +347,7 @@ class PartitionWork:
             attempts=failure.attempts,
             since_ms=self._clock.now_ms() if earlier_wait is None else earlier_wait.since_ms,
             due_ms=self.now_ms() + round(failure.delay_s * 1000),
+            refusal=failure.refusal,
         )
         self.waiting.note_failure(item, wait, duration_ms)
         if failure.outcome is FailureOutcome.SUSPECT:  # an error of `outage_on`: the server's fault, or the record's

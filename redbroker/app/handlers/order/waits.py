@@ -28,6 +28,8 @@ class Wait(NamedTuple):
     """The time of its first failure, on the wall clock."""
     due_ms: int
     """The end of its backoff, on the monotonic clock."""
+    refusal: str = ""
+    """See `Failure.refusal`."""
 
 
 def find_cause(reason: str) -> str:
