@@ -7,7 +7,6 @@ import asyncio
 import atexit
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from typing import Any
 
@@ -34,17 +33,6 @@ class FutureMixin:
             return None
         arguments = self._make_cancelled_error().args
         return arguments[0] if arguments else None
-
-
-def has_standard_executor(loop: asyncio.AbstractEventLoop, *stand_ins: type[ThreadPoolExecutor]) -> bool:
-    """Return whether the choice of the default executor is left to asyncio, which may have created it already.
-
-    An executor of a class in `stand_ins` counts as asyncio's. False for a loop that hides its executor, such as uvloop.
-    """
-    executor = getattr(loop, "_default_executor", "hidden")
-    if executor is None or isinstance(executor, stand_ins):
-        return True
-    return type(executor) is ThreadPoolExecutor and executor._thread_name_prefix == "asyncio"
 
 
 def forget_running_loop() -> None:

@@ -3,13 +3,12 @@
 import asyncio
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from redbroker.base.background import get_running_loop_or_none
-from redbroker.base.python_internals import FutureMixin, forget_running_loop, has_standard_executor
+from redbroker.base.python_internals import FutureMixin, forget_running_loop
 
 pytestmark = pytest.mark.slow
 
@@ -38,18 +37,6 @@ async def test_asyncio_accepts_an_imitation_of_a_future() -> None:
     assert (result, type(error), error.args) == (1, asyncio.CancelledError, ("why",))
     with pytest.raises(asyncio.CancelledError, match="why"):
         await asyncio.gather(cancelled)
-
-
-def test_an_event_loop_has_the_standard_executor_until_the_program_sets_one() -> None:
-    async def look_three_times() -> tuple[bool, bool, bool]:
-        loop = asyncio.get_running_loop()
-        before_use = has_standard_executor(loop)
-        await asyncio.to_thread(int)
-        after_use = has_standard_executor(loop)
-        loop.set_default_executor(ThreadPoolExecutor())
-        return before_use, after_use, has_standard_executor(loop)
-
-    assert asyncio.run(look_three_times()) == (True, True, False)
 
 
 def test_no_event_loop_runs_after_it_is_forgotten() -> None:

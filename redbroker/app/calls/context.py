@@ -58,11 +58,10 @@ class SendingContext:
         returned offset is -1. With `inbox`, the same holds for the handler's database transaction. With `exactly_once`,
         a `delay` begins when the record is stored, so the returned timestamp is -1, too.
 
-        In a thread pool of your own, submit `contextvars.copy_context().run` with the function. A `Producer` of your
-        own is not part of the transaction. A task that continues after the handler cannot send in it. Jobs with
-        `delay=`, `at=` or `unique=` are stored right before it. If the process dies in between, the next attempt
-        recognises them, unless they have been due for two minutes: then they run twice. They also stay stored if a
-        broker then rejects another job or record of the handler, which fails the handled record.
+        A `Producer` of your own is not part of the transaction. A task that continues after the handler cannot send in
+        it. Jobs with `delay=`, `at=` or `unique=` are stored right before it. If the process dies in between, the next
+        attempt recognises them, unless they have been due for two minutes: then they run twice. They also stay stored
+        if a broker then rejects another job or record of the handler, which fails the handled record.
         """
         name = get_topic_name(topic) if self.app is None else get_topic_name(topic, self.app)
         if delay is None and at is None:  # the `send` of a context that a test has created need not know them

@@ -195,6 +195,7 @@ class Handler:
                 await call.finish()
                 return result
         except BaseException as error:
+            call.has_failed = True
             # Keep the context variables for the error's log line, and have its frames freed after the attempt.
             note_failure_context()
             release_after_attempt(error, call.failure_variables)

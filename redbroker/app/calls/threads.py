@@ -14,17 +14,14 @@ import functools
 import queue
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, Protocol
 
 from redbroker.app.calls.error_context import note_failure_context
 from redbroker.app.calls.timed_out_calls import TimedOutCalls
-from redbroker.base.python_internals import has_standard_executor
 from redbroker.base.tracebacks import release_frames
 from redbroker.client.errors import to_ordinary_exception
 
-EXECUTOR_PROBE_S = 5.0
-"""How long the start of an app waits for a free thread of uvloop. After that, its executor is replaced when one is."""
 QueuedCall = Callable[[], bool]
 """A call that waits for a thread. It returns whether it has succeeded."""
 TEST_THREAD = contextvars.ContextVar[Callable[[QueuedCall], None] | None]("redbroker_test_thread", default=None)
@@ -40,47 +37,6 @@ class Held(Protocol):
 
 HELD_BY_THREADS = contextvars.ContextVar[Held | None]("redbroker_held_by_threads", default=None)
 """Each call of `Threads.run` holds this until its thread has really ended, also after a cancellation."""
-
-
-class ContextExecutor(ThreadPoolExecutor):
-    """Runs each call in the context of its caller, as `asyncio.to_thread` does."""
-
-    def submit[T](self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        """Run a call in a thread."""
-        return super().submit(contextvars.copy_context().run, call, *args, **kwargs)
-
-
-class StandInExecutor(ThreadPoolExecutor):
-    """Stands in for asyncio's default executor. Unlike one that the program has set, it may be replaced."""
-
-
-async def install_context_executor() -> None:
-    """Make `loop.run_in_executor(None, …)` pass the caller's context variables to the thread.
-
-    What a handler sends from such a thread then joins the handler's transaction. If the program has set a default
-    executor of its own, that one is not replaced.
-    """
-    loop = asyncio.get_running_loop()
-
-    def install() -> None:  # the threads of the former executor end with their calls
-        loop.set_default_executor(ContextExecutor(thread_name_prefix="asyncio"))
-
-    def install_if_standard(probe: asyncio.Future[str]) -> None:
-        if not probe.cancelled() and probe.exception() is None and probe.result().startswith("uvloop_"):
-            install()
-
-    if has_standard_executor(loop, StandInExecutor):
-        install()
-    elif not isinstance(loop, asyncio.BaseEventLoop):
-        # uvloop hides its default executor, so only the name of a thread shows whose it is.
-        with contextlib.suppress(RuntimeError):  # the executor is shut down
-            probe = asyncio.ensure_future(loop.run_in_executor(None, _get_thread_name))
-            probe.add_done_callback(install_if_standard)
-            await asyncio.wait([probe], timeout=EXECUTOR_PROBE_S)
-
-
-def _get_thread_name() -> str:
-    return threading.current_thread().name
 
 
 class Threads:

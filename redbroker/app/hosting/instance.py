@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, cast
 from redbroker.app.calls.django_connections import SHARED_CONNECTIONS, uses_django
 from redbroker.app.calls.error_context import ErrorLog
 from redbroker.app.calls.supervisor import Supervisor
-from redbroker.app.calls.threads import install_context_executor
 from redbroker.app.declarations.features import Feature, Part
 from redbroker.app.declarations.result_keys import check_result_keys
 from redbroker.app.declarations.typed_topic import DRAIN_S
@@ -203,7 +202,6 @@ class Instance:
             else:
                 await prepare()
                 is_prepared = True
-            await self._prepare_executor()
             if is_prepared:
                 await self._run_hooks(stack)
                 self.on_work()
@@ -474,12 +472,6 @@ class Instance:
         """Return a step for each partition with records that are not stored yet."""
         steps = self.producer._list_due_steps() + self.call_producer._list_due_steps()
         return list({step.partition: step for step in steps}.values())
-
-    async def _prepare_executor(self) -> None:
-        """Let sends from `run_in_executor` join the transactions of handlers, if this instance runs any."""
-        subscriptions = self._declared.subscriptions
-        if not self.only_sends and any(subscription.options["exactly_once"] for subscription in subscriptions):
-            await install_context_executor()
 
     async def _run_hooks(self, stack: contextlib.AsyncExitStack) -> None:
         """Run the `around_process` hooks up to their `yield`, unless the instance only sends. `stack` ends them."""

@@ -4,7 +4,7 @@
     invoices.send(…)                without `await`, as in a synchronous function: sent when that has returned
     asyncio.run(invoices.send(…))   in a thread: sent in the event loop of the app
 
-A context variable has the call, because tasks and `asyncio.to_thread` copy it.
+A context variable has the call, because tasks and `asyncio.to_thread` copy it. For pools, see `thread_pools.py`.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Concatenate, Protocol
 
 from redbroker.base.background import get_running_loop_or_none
+from redbroker.client.config import warn_once
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
@@ -32,6 +33,10 @@ STEPS_TO_BEGIN = 3
 SENT_BY_CHILD = (
     "A child process cannot send in the transaction of its parent's handler (exactly_once=True or inbox=). Fix: return"
     " the result to the handler, and send it there."
+)
+SENT_AFTER_TRANSACTION = (
+    "Work in a thread pool sends after its handler has returned, and so outside of the handler's transaction"
+    " (exactly_once=True or inbox=). Fix: let the handler wait for the result of that work."
 )
 
 
@@ -79,6 +84,8 @@ class HandlerCall:
         "counts",
         "failure_variables",
         "has_ended",
+        "has_failed",
+        "has_pool_work",
         "limit",
         "may_run_again",
         "on_send",
@@ -107,6 +114,8 @@ class HandlerCall:
         self.limit: TimeLimit | None = None  # enforces the handler's `timeout_s`
         self.count_sends: Callable[[int], None] = _ignore  # as in `TimeLimit`
         self.has_ended = False  # unlike `has_returned`, only after `finish`
+        self.has_failed = False
+        self.has_pool_work = False  # whether it has submitted work to a thread pool
         self.failure_variables: dict[ContextVar[Any], Any] | None = None  # see `error_context.py`
         self.set_counts: Counter[str] | None = None  # how often it has opened which job set
         self._unawaited_sends: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
@@ -120,19 +129,26 @@ class HandlerCall:
         return self._has_returned
 
     def has_open_sends(self) -> bool:
-        """Return whether `finish` has a send to run, or to wait for."""
-        return bool(self._unawaited_sends or self._running_count)
+        """Return whether `finish` has a send to run, or to wait for. Work in a thread pool may begin one any time."""
+        return bool(self._unawaited_sends or self._running_count or self.has_pool_work)
 
     def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine that sends. If the handler does not await it, `finish` does."""
         if self.on_send is not None:  # set by `Inbox.is_new`, to warn of a send outside of its transaction
             self.on_send()
         if self._has_returned:  # a task that outlives the handler sends on its own
+            if IS_POOL_WORK.get() and self._has_completed_transaction():
+                send = functools.partial(_send_after_transaction, send)
             return calls.run_async(send)
         key = object()
         coroutine = self._run_send(key, calls, send)
         self._unawaited_sends[key] = coroutine
         return coroutine
+
+    def _has_completed_transaction(self) -> bool:
+        """Return whether the handler, which has returned, has a transaction that is not rolled back."""
+        has_transaction = self.results is not None or self.outbox_sends is not None
+        return has_transaction and not self.has_failed
 
     async def _run_send[T](self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a send in the event loop of the app. Until the handler has returned, count it for `finish`."""
@@ -187,6 +203,15 @@ class HandlerCall:
 
 CURRENT_CALL: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)
 """The call of a handler to which the running code belongs, if there is one."""
+IS_POOL_WORK = ContextVar("redbroker_is_pool_work", default=False)
+"""Whether the running code has got its call from a thread pool."""
+
+
+async def _send_after_transaction[T](send: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Send outside of the current call. An error would lose the record: nobody waits for this work of a pool."""
+    warn_once(SENT_AFTER_TRANSACTION)
+    with CURRENT_CALL.set(None):
+        return await send()
 
 
 def waits_without_limit(storage_url: str, *, has_own_limit: bool) -> bool:

@@ -148,7 +148,9 @@ class TransactionalHandler:
             _check_not_abandoned(outer_call)  # after a stop, a send would start the app again
             unsent_result = self._flush_and_add_result(transaction, sends, call, context, result)
             if call.has_open_sends() or unsent_result is not None:
-                self._declared.sender.calls.run(lambda: self._finish_sends(call, context, unsent_result))
+                with AROUND_BLOCKING_CALL.set(None):  # they are deferred, too, and so overtake no other thread's sends
+                    self._declared.sender.calls.run(lambda: self._finish_sends(call, context, unsent_result))
+            sends.insert_deferred_events()
 
     async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any) -> None:
         """Call an async function, and insert all that it sends."""
@@ -184,6 +186,9 @@ class TransactionalHandler:
         context._db = db
         try:
             yield call
+        except BaseException:
+            call.has_failed = True
+            raise
         finally:
             context._db = None
             sends.close()
@@ -199,7 +204,7 @@ class TransactionalHandler:
         transaction.flush()  # while the handler can still send: the application's events of a flush may do that
         if self._to is None or result is None:
             return None
-        if call.has_open_sends():  # they come first
+        if call.has_open_sends() or sends.has_deferred_events:  # they come first
             return result
         is_added = sends.add_result_at_once(transaction.connection, self._to, result, context.key)
         return None if is_added else result

@@ -3,6 +3,9 @@
 A send inserts its row before it returns, so the database decides on its order and on savepoints. Sends run in the app's
 event loop, and several can run at once, but a connection belongs to one thread and runs one statement at a time. So
 those of an async handler take turns, and those of a synchronous one hand their rows to its thread.
+
+That thread may be waiting for another one that sends. So the rows of other threads are deferred until the handler has
+returned. Inserted along with its next send, they could be lost to a savepoint that has nothing to do with them.
 """
 
 import contextlib
@@ -29,10 +32,6 @@ if TYPE_CHECKING:
 
 UNKNOWN = -1
 HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."
-SENT_ELSEWHERE = (
-    "The transaction of a synchronous handler with inbox= belongs to its thread, so no other thread or event loop can"
-    " send in it. Fix: send with `.blocking`, in the handler's own thread."
-)
 
 _BLOCKING_CALL_EVENTS: ContextVar[list[Event] | None] = ContextVar("redbroker_blocking_call_events", default=None)
 """The events of the call for which a synchronous handler waits. The task of that call has a copy of its context."""
@@ -63,6 +62,13 @@ class TransactionSends:
         self._turns = turns
         self._thread_id = threading.get_ident()
         self._closed_because: str | None = None
+        self._deferred_events: list[Event] = []
+        self._closing_lock = threading.Lock()  # no event is deferred after they are inserted
+
+    @property
+    def has_deferred_events(self) -> bool:
+        """Whether another thread than that of a synchronous handler has sent something."""
+        return bool(self._deferred_events)
 
     async def add_record(
         self,
@@ -126,6 +132,13 @@ class TransactionSends:
         for event in events:
             self._declared.outbox._store(self._db, event)
 
+    def insert_deferred_events(self) -> None:
+        """Accept no more sends, and insert the deferred ones. Call it in the thread of the synchronous handler."""
+        with self._closing_lock:
+            self.close()
+        for event in self._deferred_events:
+            self._declared.outbox._store(self._db, event)
+
     def close(self, reason: str = HAS_ENDED) -> None:
         """Make later sends raise RuntimeError with this reason."""
         self._closed_because = reason
@@ -138,9 +151,12 @@ class TransactionSends:
             await self._turns.run(lambda: self._insert_if_open(event))
             return
         events = _BLOCKING_CALL_EVENTS.get()
-        if events is None:
-            raise RuntimeError(SENT_ELSEWHERE)
-        events.append(event)
+        if events is not None:
+            events.append(event)
+            return
+        with self._closing_lock:
+            self._check_open()
+            self._deferred_events.append(event)
 
     def _insert_if_open(self, event: Event) -> None:
         self._check_open()  # the handler may have failed while this send waited for its turn

@@ -5,7 +5,7 @@ import contextvars
 import inspect
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -29,6 +29,13 @@ APP = RedBroker()
 ORDERS = APP.topic("orders", key=str, value=str, partitions=1)
 INVOICES = APP.topic("invoices", key=str, value=str, partitions=1)
 MAILS: Queue[str] = APP.queue("mails", value=str)
+POOL = ThreadPoolExecutor(1)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def close_pool() -> Iterator[None]:
+    with POOL:
+        yield
 
 
 async def helper() -> None:
@@ -45,12 +52,14 @@ ASYNC: dict[str, Callable[[Context], Awaitable[Any]]] = {
     "with a time limit": lambda _: asyncio.wait_for(INVOICES.send("invoice"), 5),
     "thread": lambda _: asyncio.to_thread(INVOICES.blocking.send, "invoice"),
     "executor": lambda _: asyncio.get_running_loop().run_in_executor(None, INVOICES.blocking.send, "invoice"),
+    "own pool": lambda _: asyncio.wrap_future(POOL.submit(INVOICES.blocking.send, "invoice")),
     "other event loop": lambda _: asyncio.to_thread(lambda: asyncio.run(helper())),
 }
 PLAIN: dict[str, Callable[[Context], Any]] = {
     "context": lambda ctx: ctx.blocking.send("invoices", "invoice"),
     "topic": lambda _: INVOICES.blocking.send("invoice"),
     "app": lambda _: APP.blocking.send("invoices", "invoice"),
+    "own pool": lambda _: [*POOL.map(INVOICES.blocking.send, ["invoice"])] and None,
     "event loop": lambda ctx: asyncio.run(in_coroutine(ctx.send("invoices", "invoice"))),
     "context, not awaited": lambda ctx: ctx.send("invoices", "invoice") and None,
     "topic, not awaited": lambda _: INVOICES.send("invoice") and None,
@@ -97,8 +106,7 @@ async def test_each_way_of_sending_joins_the_transaction(plain: bool, way: str) 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_send_from_the_default_executor_joins_the_transaction(valkey: Server, run: Any) -> None:
-    """To resolve the host name, asyncio creates its default executor before the first handler starts."""
-    app = RedBroker(valkey.url.replace("127.0.0.1", "localhost"))
+    app = RedBroker(valkey.url)
     orders = app.topic("orders", value=str, partitions=1)
     invoices = app.topic("invoices", value=str, partitions=1)
     received = []
@@ -120,22 +128,6 @@ def test_a_send_from_the_default_executor_joins_the_transaction(valkey: Server, 
 
     run(main())
     assert received == ["attempt 2"]
-
-
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_the_executor_that_a_program_has_set_stays(valkey: Server, run: Any) -> None:
-    app = RedBroker(valkey.url)
-
-    @app.topic("orders", value=str, partitions=1).subscribe(group="billing", exactly_once=True)
-    async def bill(order: str) -> None: ...
-
-    async def main() -> threading.Thread:
-        loop = asyncio.get_running_loop()
-        loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="shop"))
-        async with app:
-            return await loop.run_in_executor(None, threading.current_thread)
-
-    assert run(main()).name.startswith("shop")
 
 
 @pytest.mark.parametrize("way", PLAIN)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -462,22 +463,36 @@ async def test_sends_in_other_tasks_flush_the_session(database: Any, engine: sa.
         assert await t.sent(sent) == column(engine, INVOICES) == [1, 2, 3]
 
 
-@sqlite
-@pytest.mark.parametrize("place", ["thread", "loop"])
-async def test_a_synchronous_handler_sends_only_in_its_thread(engine: sa.Engine, place: str) -> None:
+@pytest.mark.parametrize(
+    ("driver", "place"), [("pysqlite", "pool"), ("pysqlite", "thread"), ("pysqlite", "loop"), ("aiosqlite", "pool")]
+)
+async def test_what_other_threads_send_is_part_of_the_transaction(database: Any, place: str) -> None:
     app = RedBroker()
-    app.outbox(engine)
-    sent = app.topic("sent")
+    app.outbox(database)
+    sent = app.topic("sent", value=str, partitions=1)
+    send = {
+        "pool": lambda text: pool.submit(sent.blocking.send, text).result(),
+        "thread": lambda text: asyncio.run(asyncio.to_thread(sent.blocking.send, text)),
+        "loop": lambda text: asyncio.run(sent.send(text)),
+    }[place]
 
-    @app.topic("orders").subscribe(group="billing", inbox=app.inbox(engine), dlq="dead")
-    def bill(order: bytes) -> None:
-        asyncio.run(asyncio.to_thread(sent.blocking.send, order) if place == "thread" else sent.send(order))
+    def bill(order: bytes, ctx: Context) -> str:
+        send(f"attempt {ctx.attempt}")
+        if ctx.attempt == 1:
+            raise ValueError
+        return "result"
 
-    async with app.test() as t:
-        await t.send("orders", b"")
-        [letter] = await t.records("dead")
-        assert await t.sent(sent) == []
-    assert "own thread" in dict(letter.headers)["redbroker-cause"].decode()
+    async def bill_async(order: bytes, ctx: Context) -> str:
+        return await asyncio.to_thread(bill, order, ctx)
+
+    subscribe = app.topic("orders").subscribe(group="billing", inbox=app.inbox(database), to=sent)
+    subscribe(bill if isinstance(database, sa.Engine) else bill_async)
+    with ThreadPoolExecutor(1) as pool:
+        async with app.test() as t:
+            await t.send("orders", b"", key=b"ann")
+            await t.advance(5)
+            assert len(t.failures) == 1
+            assert await t.sent(sent) == ["attempt 2", "result"]
 
 
 @sqlite

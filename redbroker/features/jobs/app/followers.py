@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, OnResultWait, WaitEvent, listen_to_executor_waits
+from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, OnResultWait, WaitEvent
 from redbroker.features.jobs.rules.records import read_unique_key
 from redbroker.features.jobs.rules.set_ids import FINAL, read_set_header
 from redbroker.features.jobs.storage.repeated import call_with_retries
@@ -29,13 +29,12 @@ def release_follower_when_awaited(store: QueueStore, queue: str, job: LockedJob)
     topic, _ = job.partition.share.topic_partition
     release = partial(store.release_awaited, topic, job.record.offset, read_unique_key(job.record))
     _add_listener(_build_listener(queue, job, release, counts_polls=True))
-    listen_to_executor_waits(_build_listener(queue, job, release, counts_polls=False))
 
 
 def release_next_set_when_awaited(store: QueueStore, queue: str, job: LockedJob) -> None:
     """Listen to the waits of the job in the current task, if it is a final job.
 
-    A set that the final job opens starts at once anyway. But in `run_in_executor`, `open_set` cannot see its caller.
+    A set that the final job opens starts at once anyway. But it may wait for one that other code has opened.
     """
     membership = read_set_header(job.record)
     if membership is None:
@@ -45,9 +44,7 @@ def release_next_set_when_awaited(store: QueueStore, queue: str, job: LockedJob)
         return
     topic, _ = job.partition.share.topic_partition
     release = partial(store.release_awaited, topic, job.record.offset, "", final_id=set_id.id)
-    on_wait = _build_listener(queue, job, release, counts_polls=False)
-    _add_listener(on_wait)
-    listen_to_executor_waits(on_wait)
+    _add_listener(_build_listener(queue, job, release, counts_polls=False))
 
 
 def _add_listener(on_wait: OnResultWait) -> None:

@@ -1,10 +1,7 @@
 """With `unique_until="start"`, the waiting job of a key starts after the running one has ended, however that ends."""
 
 import asyncio
-import contextvars
 import random
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any
 
@@ -304,6 +301,7 @@ async def test_a_follower_keeps_a_delay_of_its_own() -> None:
     [
         ("the job waits", ["follower", "first"]),
         ("the job only reads the status", ["first", "follower"]),
+        ("the job polls the status", ["follower", "first"]),
         ("another caller waits", ["first", "follower"]),
     ],
 )
@@ -318,9 +316,9 @@ async def test_a_follower_starts_early_only_if_its_predecessor_waits_in_an_execu
     def send_and_wait() -> None:
         update.options(**UNTIL_START).blocking.send("follower").result(4)
 
-    def send_and_look() -> None:
+    def send_and_look(count: int) -> None:
         follower = update.options(**UNTIL_START).blocking.send("follower")
-        for _ in range(3):
+        for _ in range(count):
             follower.status()
 
     @app.queue("index", retry=Retry(attempts=1)).function(result=True)
@@ -330,7 +328,9 @@ async def test_a_follower_starts_early_only_if_its_predecessor_waits_in_an_execu
             if case == "the job waits":
                 await loop.run_in_executor(None, send_and_wait)
             elif case == "the job only reads the status":
-                await loop.run_in_executor(None, send_and_look)
+                await loop.run_in_executor(None, send_and_look, 1)
+            elif case == "the job polls the status":
+                await loop.run_in_executor(None, send_and_look, 3)
             await asyncio.sleep(0.5)
         ended.append(name)
 
@@ -342,28 +342,3 @@ async def test_a_follower_starts_early_only_if_its_predecessor_waits_in_an_execu
         await first.result()
         await until(lambda: len(ended) == 2)
     assert ended == expected
-
-
-@pytest.mark.parametrize("case", ["no transaction", "a later app has a transaction", "the program has an executor"])
-async def test_a_job_with_a_key_changes_nothing_else_for_an_executor(valkey: Server, case: str) -> None:
-    loop = asyncio.get_running_loop()
-    if case == "the program has an executor":
-        loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="shop"))
-    user = contextvars.ContextVar("user", default="guest")
-    app = RedBroker(valkey.url)
-    later_app = RedBroker(valkey.url)
-
-    @later_app.topic("orders", value=str).subscribe(group="bill", exactly_once=case == "a later app has a transaction")
-    async def bill(order: str) -> None: ...
-
-    @app.queue("index").function(result=True)
-    async def update() -> list[str]:
-        user.set("ada")
-        return await loop.run_in_executor(None, lambda: [user.get(), threading.current_thread().name])
-
-    async with app:
-        await (await update.options(**UNTIL_START).send()).result()
-        async with later_app:
-            name, thread = await (await update.options(**UNTIL_START).send()).result()
-    assert name == ("ada" if case == "a later app has a transaction" else "guest")
-    assert thread.startswith("shop") == (case == "the program has an executor")

@@ -96,7 +96,7 @@ async def test_a_chain_that_loses_its_header_continues_after_each_final_job(
     @queue.function
     async def store() -> None:
         if len(steps) < 5:
-            await asyncio.create_task(open_next(), context=contextvars.Context())  # as `run_in_executor` does
+            await asyncio.create_task(open_next(), context=contextvars.Context())  # as in a bare thread
         await asyncio.sleep(1)
         steps.append("stored")
 
@@ -505,7 +505,7 @@ async def test_a_final_job_can_wait_for_a_set_that_it_opens_in_an_executor(
         if waiter == "the executor":
             await loop.run_in_executor(None, lambda: open_round("next").final.result(4))
         else:
-            job_set = await loop.run_in_executor(None, open_round, "next")
+            job_set = await contextvars.Context().run(loop.run_in_executor, None, open_round, "next")
             await app.job_set(job_set.id).final.result(4)
 
     open_round, steps = declare_rounds(app, wait_for_next_round)
@@ -515,7 +515,7 @@ async def test_a_final_job_can_wait_for_a_set_that_it_opens_in_an_executor(
 
 
 @pytest.mark.parametrize("case", ["another caller waits", "the job only reads the status", "another job waits"])
-async def test_a_set_from_an_executor_starts_after_a_final_job_that_does_not_wait_for_it(
+async def test_a_set_of_other_code_starts_after_a_final_job_that_does_not_wait_for_it(
     valkey: Server, case: str
 ) -> None:
     app = RedBroker(valkey.url)
@@ -526,7 +526,7 @@ async def test_a_set_from_an_executor_starts_after_a_final_job_that_does_not_wai
         open_round("next").final.result()
 
     def open_and_look() -> None:
-        job_set = open_round("next")
+        job_set = contextvars.Context().run(open_round, "next")
         for _ in range(3):
             job_set.status()
 
@@ -538,7 +538,7 @@ async def test_a_set_from_an_executor_starts_after_a_final_job_that_does_not_wai
         if case == "the job only reads the status":
             await loop.run_in_executor(None, open_and_look)
         elif case == "another job waits":
-            job_set = await loop.run_in_executor(None, open_round, "next")
+            job_set = await contextvars.Context().run(loop.run_in_executor, None, open_round, "next")
             await watch_job.send(job_set.id)
         await asyncio.sleep(1)
 
