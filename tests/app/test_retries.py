@@ -1,14 +1,14 @@
-"""Pauses between attempts, and names of retry topics."""
+"""Which attempts a record gets, the pauses between them, and the names of retry topics."""
 
 import doctest
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from redbroker import RedBroker
+from redbroker import Context, RedBroker
 from redbroker.app import retries
 from redbroker.app.retries import Retry
 from redbroker.base.retry_topics import build_retry_pattern, choose_retry_topic
@@ -42,10 +42,97 @@ def test_the_delay_of_a_late_attempt_does_not_overflow(attempt: int) -> None:
     assert Retry(attempts=None, backoff_s=0).pause_s(attempt) == 0
 
 
-@pytest.mark.parametrize("attempts", [21, None])
-def test_a_handler_has_at_most_20_attempts(attempts: int | None) -> None:
-    with pytest.raises(ValueError, match="at most 20 attempts"):
-        RedBroker().topic("orders").subscribe(group="a", retry=Retry(attempts))(lambda order: None)
+@pytest.mark.parametrize(
+    ("options", "attempts"),
+    [
+        ({}, None),
+        ({"retry": Retry()}, None),
+        ({"retry": Retry(on=(OSError,))}, None),
+        ({"retry": replace(Retry(), backoff_s=1)}, None),
+        ({"retry": Retry(keep_order=False)}, None),
+        ({"retry": Retry(attempts=None), "dlq": "billing.dlq"}, None),
+        ({"delivery_limit": 1}, None),
+        ({"dlq": "billing.dlq"}, 1),
+        ({"retry": Retry(), "dlq": "billing.dlq"}, 5),
+        ({"retry": Retry(attempts=5)}, 5),
+        ({"retry": Retry(attempts=5, on=(OSError,))}, 1),
+        ({"retry": Retry(attempts=22, keep_order=False)}, 22),
+    ],
+    ids=str,
+)
+async def test_only_a_dlq_or_a_number_makes_dead_letters(options: dict[str, Any], attempts: int | None) -> None:
+    app = RedBroker()
+    app.topic("orders", value=int, partitions=1).subscribe(group="billing", **options)(lambda order: 1 / order)
+    async with app.test() as t:
+        await t.send("orders", 0, key=b"ann")
+        await t.advance("90m")
+        if attempts is None:
+            assert len(t.failures) > 22
+            assert await t.records("billing.dlq") == []
+        else:
+            assert len(t.failures) == attempts
+            assert len(await t.records("billing.dlq")) == 1
+
+
+@pytest.mark.parametrize(
+    ("retry", "key", "is_overtaken"),
+    [
+        (None, b"ann", False),
+        (Retry(), b"ann", False),
+        (Retry(attempts=3), b"ann", False),
+        (Retry(attempts=3, keep_order=False), b"ann", True),
+        (None, None, False),
+        (Retry(attempts=3), None, True),
+        (Retry(attempts=3, keep_order=True), None, False),
+    ],
+    ids=str,
+)
+async def test_which_records_overtake_a_failed_one(retry: Retry | None, key: bytes | None, is_overtaken: bool) -> None:
+    app = RedBroker()
+    saved = []
+
+    @app.topic("addresses", value=str, partitions=1).subscribe(group="crm", retry=retry)
+    async def save(address: str, ctx: Context) -> None:
+        if address == "old" and ctx.attempt == 1:
+            raise TimeoutError
+        saved.append(address)
+
+    async with app.test() as t:
+        await t.send("addresses", "old", key=key)
+        await t.send("addresses", "new", key=key)
+        await t.advance(1)
+        assert len(t.failures) == 1
+        has_retry_topics = any("retry" in name for name in t.engine.topics.all())
+    assert saved == (["new", "old"] if is_overtaken else ["old", "new"])
+    assert has_retry_topics == (retry is not None and retry.keep_order is False)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_buried"),
+    [({}, False), ({"retry": Retry(attempts=2)}, True), ({"dlq": "billing.dlq", "undecodable": "raise"}, False)],
+    ids=str,
+)
+async def test_an_undecodable_record_waits_without_a_limit(options: dict[str, Any], is_buried: bool) -> None:
+    app = RedBroker()
+    billed = []
+    app.topic("orders", value=int, partitions=1).subscribe(group="billing", **options)(billed.append)
+    async with app.test() as t:
+        await app.send_bytes("orders", b"{", key=b"ann")
+        await t.send("orders", 1, key=b"ann")
+        await t.send("orders", 2, key=b"bob")
+        await t.advance(60)
+        assert t.failures
+        assert len(await t.records("billing.dlq")) == is_buried
+    assert billed == ([1, 2] if is_buried else [2])
+
+
+async def test_a_job_keeps_its_five_attempts() -> None:
+    app = RedBroker()
+    divide = app.queue("sums", retry=Retry()).function(name="divide")(lambda number: 1 / number)
+    async with app.test() as t:
+        await divide.send(0)
+        await t.advance("1h")
+        assert len(t.failures) == 5
 
 
 def test_pauses_grow_up_to_backoff_max_s_or_are_fixed() -> None:

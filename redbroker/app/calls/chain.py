@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.calls.after_set import read_after_set_ids
 from redbroker.app.calls.attempt_errors import AttemptErrors, release_after_attempt
 from redbroker.app.calls.batch_spans import open_batch_span
-from redbroker.app.calls.error_context import carry_beyond_attempt
 from redbroker.app.calls.failure_log import FailureLog
 from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, describe_record
@@ -140,11 +139,6 @@ class Chain:
             raise
         except GeneratorExit:  # the event loop was closed, and Python discards this coroutine
             is_garbage_collected = True
-            raise
-        except Exception as error:
-            if id(error) in errors:  # it stops the runner and is yet to be logged, so keep its variables and frames
-                carry_beyond_attempt(error)
-                errors.clear()
             raise
         finally:
             while errors:

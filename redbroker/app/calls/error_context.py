@@ -20,7 +20,6 @@ from redbroker.app.sending.handler_call import CURRENT_CALL
 
 SKIPPED_PREFIXES = ("redbroker", "current_context")
 """Variables with such names belong to the attempt, and not to the call. The second is the trace of OpenTelemetry."""
-CARRIED_ATTRIBUTE = "_redbroker_bound_variables"
 
 
 def read_bound_variables(context: contextvars.Context | None = None) -> BoundVariables:
@@ -44,18 +43,12 @@ def note_failure_context(context: contextvars.Context | None = None) -> None:
         call.failure_variables = read_bound_variables(context)
 
 
-def carry_beyond_attempt(error: BaseException) -> None:
-    """Keep the variables of an error that stops its runner in the error itself, until another task logs it."""
-    if variables := find_bound_variables(error):
-        vars(error)[CARRIED_ATTRIBUTE] = variables
-
-
 class ErrorLog:
     """Logs about an error, with the variables of the call that has raised it."""
 
     def __init__(self, logger: logging.Logger, error: BaseException) -> None:
         self._logger = logger
-        self._variables = vars(error).pop(CARRIED_ATTRIBUTE, None) or find_bound_variables(error) or {}
+        self._variables = find_bound_variables(error) or {}
 
     def log(self, level: int, message: str, *args: Any, exc_info: Any = None, stacklevel: int = 1) -> None:
         """Log a line, as `Logger.log` does."""

@@ -127,11 +127,6 @@ class Runner(ABC):
         """Return the steps that should advance now, without a request to Redis."""
         return []
 
-    @property
-    def retrying_s(self) -> float:
-        """How long ago the oldest record that is retried in memory has first failed; 0 if there is none."""
-        return 0.0
-
     def count_reruns(self) -> Counter[RerunCause]:
         """Return how often work of this runner may have to run again, by cause."""
         return Counter()

@@ -7,7 +7,6 @@ from redbroker.app.calls.outage_watch import OutageWatch
 from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.start.group_start import GroupStart
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import UNLIMITED_ATTEMPTS
 from redbroker.app.values.schema_waits import SchemaWaits
 from redbroker.client.clock import Clock
 from redbroker.client.consumer.consumer import Consumer
@@ -75,10 +74,3 @@ class SubscriptionHealth:
         """Return how long the oldest failed record has held up its key; 0 if none does."""
         keys = self._executor.list_waiting(limit=1)
         return max(0, self._clock.now_ms() - keys[0].since_ms) / 1000 if keys else 0.0
-
-    def measure_retrying_s(self) -> float:
-        """Return how long ago the oldest waiting record has first failed, if its attempts are limited; otherwise 0."""
-        retried = [key for key in self._executor.list_waiting(limit=1) if key.attempts]
-        if not retried or self._subscription.retry.attempts == UNLIMITED_ATTEMPTS:
-            return 0.0
-        return (self._clock.now_ms() - retried[0].since_ms) / 1000

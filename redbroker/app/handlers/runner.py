@@ -248,11 +248,6 @@ class SubscriptionRunner(Runner):
         """Return the state, lag and counts of this subscription: one entry of `app.health()["subscriptions"]`."""
         return self._health.describe()
 
-    @property
-    def retrying_s(self) -> float:
-        """How long ago the oldest record that is retried in memory has first failed; 0 if there is none."""
-        return self._health.measure_retrying_s()
-
     def list_due_steps(self) -> list[DueStep]:
         """Return the steps that should advance now, without a request to Redis."""
         return self._due_steps.list_all()

@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.django_connections import SHARED_CONNECTIONS, uses_django
-from redbroker.app.calls.error_context import ErrorLog
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.declarations.features import Feature, Part
 from redbroker.app.declarations.result_keys import check_result_keys
@@ -732,4 +731,4 @@ def log_failure(message: str, task: asyncio.Task[None]) -> None:
     """Log the error of a task that has ended, if it has one."""
     error = None if task.cancelled() else task.exception()
     if error is not None:
-        ErrorLog(log, error).error("%s: %s", message, format_error(error), exc_info=error)
+        log.error("%s: %s", message, format_error(error), exc_info=error)

@@ -1,4 +1,7 @@
-"""Starts a runner again that has failed, in a program that continues without it, such as a web server."""
+"""Starts a runner again that has failed, in a program that continues without it, such as a web server.
+
+No error of a record gets here. A runner fails if it cannot read or commit, for example without a permission.
+"""
 
 import asyncio
 import logging
@@ -6,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.calls.error_context import ErrorLog
 from redbroker.app.calls.handler import LATE_CALLS_MAX
 from redbroker.app.calls.threads import Threads
 from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
@@ -109,7 +111,7 @@ class RestartableRunner:
                 delay_s = backoff.next_delay_s()
                 message = self.runner.failure_message
                 exc_info = tracebacks.share(error, "an earlier failure")
-                ErrorLog(log, error).error(
+                log.error(
                     "%s until the next start, in %g s: %s", message, delay_s, format_error(error), exc_info=exc_info
                 )
                 release_frames(error)
@@ -123,20 +125,15 @@ class RestartableRunner:
             self.runner = next_runner
 
     async def _clear_failure_when_working(self) -> None:
-        """Set `failure` to None once the runner has joined its group, and has finished the records it began with."""
+        """Set `failure` to None once the runner has been in its group for `WORKED_S` without failing again."""
         worked_s = 0.0
         while self.failure is not None:
             await asyncio.sleep(HEALTH_POLL_S)
-            health = self.runner.health()
-            is_joining = health["state"] in JOINING
-            is_at_first_records = health.get("in_flight") and not health["handled"]
-            if is_joining or is_at_first_records or self.runner.is_stopping:
+            if self.runner.health()["state"] in JOINING or self.runner.is_stopping:
                 worked_s = 0.0
             else:
                 worked_s += HEALTH_POLL_S
-            # It must have worked for longer than its oldest record is handled or retried: that may yet fail again.
-            oldest_s = max(health.get("oldest_s", 0.0), self.runner.retrying_s)
-            if worked_s > WORKED_S + oldest_s:
+            if worked_s > WORKED_S:
                 self.failure = None
 
 

@@ -194,7 +194,7 @@ async def test_failed_calls_free_their_variables_and_share_a_traceback(valkey: S
         assert "(test_attempt_errors.py:" in watch.text
 
 
-async def test_a_handler_that_stops_frees_its_variables_after_its_error_is_logged(valkey: Server, watch: Watch) -> None:
+async def test_a_record_that_waits_frees_its_variables_after_its_error_is_logged(valkey: Server, watch: Watch) -> None:
     app = RedBroker(valkey.url)
     app.topic("numbers", value=int).subscribe(group="g")(fails)
     async with app:

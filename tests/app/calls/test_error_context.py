@@ -207,11 +207,10 @@ async def test_a_call_inherits_nothing_from_the_one_before(valkey: Server, repor
     check_only_bob(reports, has_hook=False)
 
 
-async def test_an_error_that_stops_its_handler_has_the_context(valkey: Server, reports: Reports) -> None:
+async def test_the_error_of_a_record_that_waits_has_the_context(valkey: Server, reports: Reports) -> None:
     app = RedBroker(valkey.url)
     add_hook(app, sync_hook)
-    with contextlib.suppress(ValueError):
-        await run_customers(app, declare(app, "handler", in_thread, dlq=None), lambda: reports.events)
+    await run_customers(app, declare(app, "handler", in_thread, dlq=None), lambda: reports.events)
     assert reports.users[0] == "bob"
     assert reports.lines[0] == {"customer": "bob", "bob": "seen", "request": "bob", "tenant": "north"}
 

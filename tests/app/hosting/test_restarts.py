@@ -5,12 +5,14 @@ import itertools
 import logging
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
 import pytest
 
 from redbroker import Connection, RedBroker, Retry
+from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting import restarts
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -29,42 +31,49 @@ def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelname == "ERROR" and each.exc_info]
 
 
+def break_runner(monkeypatch: pytest.MonkeyPatch, check: Callable[[bytes], object]) -> None:
+    """Call `check` with the value of a record outside of its attempt, so that an error stops the subscription."""
+    handle = SubscriptionRunner._handle
+
+    async def check_and_handle(runner: SubscriptionRunner, records: list[Any]) -> None:
+        check(records[0].value)
+        await handle(runner, records)
+
+    monkeypatch.setattr(SubscriptionRunner, "_handle", check_and_handle)
+
+
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("kind", ["handler", "batch", "exactly_once", "stream"])
+@pytest.mark.parametrize("options", [{}, {"batch": 1}, {"exactly_once": True}])
 async def test_it_continues_with_the_record_that_failed_and_is_unhealthy_until_then(
-    connection: Connection, caplog: pytest.LogCaptureFixture, kind: str
+    connection: Connection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
 ) -> None:
-    app = RedBroker(connection, application_id="shop")
+    app = RedBroker(connection)
     done = list[int]()
     failed_s = list[float]()
-
-    def handle(value: Any) -> None:
-        for number in value if kind == "batch" else [value]:
-            if number == 1 and len(errors(caplog)) < 3:
-                failed_s.append(now_s())
-                raise ConnectionError("the database restarts")
-            done.append(number)
-
-    async def in_loop(value: Any) -> None:
-        handle(value)
-
-    numbers = app.topic("numbers", value=int, partitions=1)
     now_s = asyncio.get_running_loop().time
-    if kind == "stream":
-        app.stream("numbers").map(handle).to("results")
-    else:
-        options: Any = {"batch": {"batch": 1}, "exactly_once": {"exactly_once": True}}.get(kind, {})
-        numbers.subscribe(group="g", **options)(in_loop)
+
+    def fail_thrice(value: bytes) -> None:
+        if value == b"1" and len(errors(caplog)) < 3:
+            failed_s.append(now_s())
+            raise RuntimeError("it cannot commit")
+
+    break_runner(monkeypatch, fail_thrice)
+    numbers = app.topic("numbers", value=int, partitions=1)
+
+    @numbers.subscribe(group="g", **options)
+    async def handle(value: Any) -> None:
+        done.extend(value if "batch" in options else [value])
+
     async with app:
         for number in range(3):
             await numbers.send(number)
         await until(lambda: app.health()["failure"])
         while 1 not in done:
-            assert not app.health()["healthy"] and "the database restarts" in app.health()["failure"]
+            assert not app.health()["healthy"] and "it cannot commit" in app.health()["failure"]
             await asyncio.sleep(0.1)
         await until(lambda: app.health()["healthy"], 5)
         assert app.health()["failure"] is None
-    assert done[-2:] == [1, 2] and (kind == "stream" or done == [0, 1, 2])
+    assert done == [0, 1, 2]
     assert [each.partition("next start, in ")[2][:3] for each in errors(caplog)] == ["1 s", "2 s", "4 s"]
     assert sum(later - each >= 1 for each, later in itertools.pairwise(failed_s)) == 2
 
@@ -80,11 +89,15 @@ async def test_a_group_that_begins_at_the_end_skips_nothing_after_a_failure(
     seen = list[str]()
     words = app.topic("words", value=str, partitions=2)
 
-    @words.subscribe(group="g", auto_offset_reset="latest")
-    async def handle(word: str) -> None:
-        seen.append(word)
+    def fail_once(word: bytes) -> None:
+        seen.append(word.decode())
         if len(seen) == 1:
             raise ConnectionError
+
+    break_runner(monkeypatch, fail_once)
+
+    @words.subscribe(group="g", auto_offset_reset="latest")
+    async def handle(word: str) -> None: ...
 
     async with app.sending():
         await words.send("old", partition=1)
@@ -118,9 +131,9 @@ async def test_a_queue_keeps_its_jobs_for_a_handler_that_fails_on_its_first_reco
 
     async with app, audit:
         await jobs.send("early")
-        await until(lambda: done and audit.health()["failure"] is not None)
+        await until(lambda: done and audit.health()["subscriptions"][0]["retried"])
         topic = connection.engine.topics.all()["jobs"]
-        for _ in range(12):  # also between the restarts, when the group has no member
+        for _ in range(12):
             await asyncio.sleep(0.5)
             await connection.engine.part(FinishedJobs).delete(topic, 0, "jobs", 1_000, int(time.time() * 1000))
         is_down = False
@@ -227,24 +240,27 @@ async def test_a_queue_starts_again(connection: Connection, monkeypatch: pytest.
 
 @pytest.mark.virtual_time
 async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
-    connection: Connection, caplog: pytest.LogCaptureFixture
+    connection: Connection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = RedBroker(connection)
     began = asyncio.Event()
     words = app.topic("words", value=str, partitions=2)
 
+    def fail(word: bytes) -> None:
+        if word == b"fails":
+            raise ConnectionError
+
+    break_runner(monkeypatch, fail)
+
     @words.subscribe(group="g")
     async def handle(word: str) -> None:
-        if word == "fails":
-            await began.wait()
-            raise ConnectionError
         began.set()
         await asyncio.sleep(3)
 
     async with app:
         await words.send("slow", partition=0)
-        await words.send("fails", partition=1)
         await began.wait()
+        await words.send("fails", partition=1)
         await asyncio.sleep(1)
     assert await committed(connection, "g") == {TopicPartition("words", 0): 1, TopicPartition("words", 1): 0}
     [error] = errors(caplog)
@@ -253,13 +269,13 @@ async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
 
 async def test_threads_that_hang_end_the_restarts(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restarts, "LATE_CALLS_MAX", 3)
-    monkeypatch.setattr(restarts, "BACKOFF_S", 0.001)
+    monkeypatch.setattr("redbroker.app.calls.handler.LATE_CALLS_MAX", 3)
     app = RedBroker(connection)
     released = threading.Event()
     calls = list[str]()
     words = app.topic("words", value=str, partitions=1)
 
-    @words.subscribe(group="g", timeout_s=0.01)
+    @words.subscribe(group="g", timeout_s=0.01, retry=Retry(backoff_s=0))
     def hang(word: str) -> None:
         calls.append(word)
         released.wait(30)
@@ -295,16 +311,22 @@ async def test_it_does_not_wait_for_its_own_member_that_could_not_leave(
             await send_heartbeat(name, heartbeat)
         raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, "Redis is unreachable.")
 
-    def handle(number: int) -> None:
+    async def fail_first_poll(consumer: Consumer, *arguments: Any, **options: Any) -> Any:
         nonlocal outage_end_s
-        if not outage_end_s:
+        records = await poll(consumer, *arguments, **options)
+        if records and not outage_end_s:
             outage_end_s = now_s() + 5
             raise ConnectionError("Redis is unreachable")
+        return records
+
+    def handle(number: int) -> None:
         done.append(number)
 
     async def in_loop(number: int) -> None:
         handle(number)
 
+    poll = Consumer.getchunk if kind == "stream" else Consumer.getmany
+    monkeypatch.setattr(Consumer, poll.__name__, fail_first_poll)
     monkeypatch.setattr(groups, "consumer_heartbeat", send_unless_down)
     numbers = app.topic("numbers", value=int, partitions=1)
     if kind == "stream":
@@ -318,26 +340,6 @@ async def test_it_does_not_wait_for_its_own_member_that_could_not_leave(
         assert now_s() - outage_end_s < 5
         group = await groups.get("g")
         assert len(group.members) == 1
-
-
-@pytest.mark.virtual_time
-@pytest.mark.parametrize("failing", ["handler", "poll"])
-async def test_a_dlq_is_advised_only_for_a_failure_that_it_would_take(
-    connection: Connection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, failing: str
-) -> None:
-    await orders(connection, b"first")
-    app = RedBroker(connection)
-    if failing == "poll":
-        denied = KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "The user may not read orders.")
-        monkeypatch.setattr(Consumer, "getmany", mock.AsyncMock(side_effect=denied))
-
-    @app.topic("orders", value=str).subscribe(group="g")
-    async def handle(value: str) -> None:
-        raise ConnectionError
-
-    async with app:
-        await until(lambda: errors(caplog))
-    assert ("set dlq" in caplog.text) == (failing == "handler")
 
 
 async def test_a_deploy_that_changes_keep_logs_no_warning(
