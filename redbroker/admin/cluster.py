@@ -196,9 +196,6 @@ class Cluster(Protocol):
         Kafka port, and for share groups, `planned` is ignored. `metadata` is stored with the offsets.
         """
 
-    async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
-        """Ask the member in which a key waits for this record to make its last attempt. This does not wait."""
-
     async def request_keys(self, group: str, request: KeyRequest) -> None:
         """Store a request about the waiting keys of a group, for its members. This does not wait."""
 

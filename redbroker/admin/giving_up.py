@@ -34,8 +34,8 @@ class GiveUpPlan(NamedTuple):
 async def plan_give_up(cluster: Cluster, group: str, topic: str, partition: int, offset: int) -> GiveUpPlan:
     """Return what is known of a waiting record. Raises a KafkaError if the caller cannot give it up.
 
-    With `keep_order`, a key waits until its failed record is finished. To give that record up makes its next attempt
-    the last one, so that it becomes a dead letter if it fails again.
+    A key waits until its failed record is finished. To give that record up makes its next attempt the last one, so that
+    it becomes a dead letter if it fails again.
     """
     await cluster.require_permission(Permission.READ_GROUP, group)
     await cluster.require_permission(Permission.READ_TOPIC, topic)
@@ -76,11 +76,12 @@ def find_owner_rows(snapshot: GroupSnapshot, topic: str, partition: int, offset:
 
 
 def require_dlq(group: str, row: WaitingKeyRow) -> str:
-    """Return the dead-letter topic of a waiting key. Raises a KafkaError if it has none."""
+    """Return the dead-letter topic of a waiting key. Raises a KafkaError if its member of 0.12.0 has none."""
     if row["dlq"] is None:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
-            f"Group {group} has no dead-letter topic, so the record would be lost. Fix: add dlq= to its handler.",
+            f"A process of group {group} still runs RedBroker 0.12.0, in which a handler without dlq= has no dead"
+            " letters. Fix: update the service, and try again.",
         )
     return row["dlq"]
 

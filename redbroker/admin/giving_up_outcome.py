@@ -3,18 +3,17 @@
 import asyncio
 from typing import TYPE_CHECKING, Literal
 
-from redbroker.admin.dead_letters.letters import read_dead_letters, resolve_span
 from redbroker.admin.giving_up import find_waiting_key
 from redbroker.admin.group_positions import load_noted_positions
 from redbroker.admin.groups import load_offsets, load_snapshot
+from redbroker.admin.key_requests import explain_refused, is_running, plan_key_request
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.records.nearest import read_nearest_record
+from redbroker.admin.reports import catalog
 from redbroker.admin.reports.waiting_keys import format_position
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.failure_headers import parse_history
-from redbroker.client.types import ConsumerRecord
 from redbroker.engine.rules.group_position import GroupPosition
 
 if TYPE_CHECKING:
@@ -23,29 +22,34 @@ if TYPE_CHECKING:
 POLL_S = 0.5
 
 Outcome = Literal["dead", "succeeded", "unknown"]
-"""It is unknown if the caller cannot read the record, or all of the dead-letter topic."""
+"""It is unknown if the record has ended without an answer, as when its process has stopped."""
 
 
 async def give_up_and_wait(
-    cluster: Cluster, group: str, partition: TopicPartition, offset: int, *, dlq: str, wait_s: float
+    cluster: Cluster, group: str, partition: TopicPartition, offset: int, *, wait_s: float
 ) -> Outcome:
-    """Give up a record, and return what has become of it. Raises a KafkaError unless it ends within `wait_s`."""
+    """Give up a record, and return what has become of it, once the group has stored that it is finished.
+
+    Raises a KafkaError if its dead letter is refused, or unless it ends within `wait_s`.
+    """
     position = format_position(*partition, offset)
     topic = await find_topic(cluster, partition.topic)
     record = await read_nearest_record(cluster, topic, partition.partition, offset, step=1)
     key = None if record is None else record.key
     if await _is_finished(cluster, group, partition, offset, key):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"Group {group} has already finished {position}.")
-    dlq_ends = await _load_ends(cluster, dlq)
-    await cluster.give_up_record(group, *partition, offset)
+    plan = await plan_key_request(cluster, group, "give-up", positions=[position])
+    await cluster.request_keys(group, plan.request)
     for _ in range(round(wait_s / POLL_S)):
         await asyncio.sleep(POLL_S)
-        if not await _is_finished(cluster, group, partition, offset, key):
+        progress = await cluster.load_report(catalog.GROUP_KEY_PROGRESS, group, id=plan.request.id)
+        if progress["failed"]:
+            raise KafkaError(ErrorCode.INVALID_REQUEST, " ".join(await explain_refused(cluster, group, position)))
+        if is_running(progress) or not await _is_finished(cluster, group, partition, offset, key):
             continue
-        if record is None or dlq_ends is None:
-            return "unknown"
-        finished = ConsumerRecord(topic.name, partition.partition, *record)
-        return await _find_outcome(cluster, group, finished, dlq, dlq_ends)
+        if progress["dead"]:
+            return "dead"
+        return "succeeded" if progress["succeeded"] else "unknown"
     raise KafkaError(
         ErrorCode.REQUEST_TIMED_OUT,
         f"The service has not finished {position} within {wait_s} s. Its last attempt may still run, or it waits behind"
@@ -66,36 +70,3 @@ async def _is_finished(cluster: Cluster, group: str, partition: TopicPartition, 
         offsets = await load_offsets(cluster, group)
         position = GroupPosition(offsets.get(partition, 0))
     return position.is_done(offset, key)
-
-
-async def _load_ends(cluster: Cluster, dlq: str) -> dict[int, int] | None:
-    """Return the end offsets of a dead-letter topic, or None if it cannot be read."""
-    try:
-        _, ends = await resolve_span(cluster, await find_topic(cluster, dlq), positions=())
-    except KafkaError:
-        return None
-    return ends
-
-
-async def _find_outcome(
-    cluster: Cluster, group: str, record: ConsumerRecord, dlq: str, earlier_ends: dict[int, int]
-) -> Outcome:
-    """Return "dead" if a finished record has a dead letter of this group, and "succeeded" if it has none.
-
-    Only what was appended after `earlier_ends` is searched: the end offsets of `dlq` before the record was given up.
-    The outcome is "unknown" if that cannot be read, or if an open transaction may hide the dead letter.
-    """
-    first = parse_history(record)  # of a retry, the dead letter names the original
-    origins = {(record.topic, record.partition, record.offset), (first.topic, first.partition, first.offset)}
-    try:
-        topic = await find_topic(cluster, dlq)
-        starts, ends = await resolve_span(cluster, topic, positions=())
-        read_ends = dict(ends)  # reading lowers them to the first open transaction
-        async for dead_letter in read_dead_letters(cluster, topic, (starts | earlier_ends, read_ends)):
-            origin = dead_letter.history
-            is_own = dead_letter.get_failure_header("group") == group
-            if is_own and (origin.topic, origin.partition, origin.offset) in origins:
-                return "dead"
-    except KafkaError:
-        return "unknown"
-    return "succeeded" if read_ends == ends else "unknown"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, get_args
 
 from redbroker.admin.giving_up import find_owner_rows, load_key_snapshot, require_dlq
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.waiting_keys import WaitingKeyRow, format_position, parse_position
+from redbroker.admin.reports.waiting_keys import WaitingKeyRow, format_position, list_refusals, parse_position
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.units import format_count
 from redbroker.engine.reports.key_requests import (
@@ -57,8 +57,8 @@ async def plan_key_request(
 
     Raises a KafkaError if the caller may not make it, or no member can follow it.
 
-    With `keep_order`, a key waits until its failed record is finished. The request asks the members to give up these
-    records, or to try them now. `cause` is a part of their error.
+    A key waits until its failed record is finished. The request asks the members to give up these records, or to try
+    them now. `cause` is a part of their error.
     """
     await cluster.require_permission(Permission.READ_GROUP, group)
     parsed_positions = sorted(set(map(parse_position, positions)))
@@ -171,6 +171,18 @@ async def request_and_wait(cluster: Cluster, group: str, request: KeyRequest, *,
         if progress != earlier_progress:
             changed_s = time.monotonic()
     return progress
+
+
+async def load_refusals(cluster: Cluster, group: str) -> list[str]:
+    """Return a sentence for each reason for which the dead letters or retries of a group's waiting keys are refused."""
+    snapshot = await load_key_snapshot(cluster, group)
+    return list_refusals(row.get("refusal") for row in snapshot["waiting_keys"])
+
+
+async def explain_refused(cluster: Cluster, group: str, subject: str) -> list[str]:
+    """Return sentences about records that were given up, but whose dead letters are refused. `subject` names them."""
+    refusals = await load_refusals(cluster, group) or ["The log of the service says why."]
+    return [f"{subject} must go on waiting. The service tries again by itself to store dead letters.", *refusals]
 
 
 def is_running(progress: RequestProgress) -> bool:

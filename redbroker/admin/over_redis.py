@@ -273,7 +273,10 @@ class OverRedis(Cluster):
             await self.engine.renames.forget_ended()
 
     async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
-        """Store a request that the member in which this record waits makes its last attempt. It reads that later."""
+        """Store a request that the member in which this record waits makes its last attempt. It reads that later.
+
+        Only commands of 0.12.0 ask a worker for this. Later ones use `request_keys`, which gets an answer.
+        """
         plan = await plan_give_up(self, group, topic, partition, offset)
         request = {format_position(topic, partition, offset): plan.member.encode()}
         subject = {"group": group, "topic": topic, "partition": str(partition), "offset": str(offset)}

@@ -57,9 +57,9 @@ def list_own_dead_letter_topics(topic: str, group: str) -> list[str]:
 
     That is `billing.dlq`, for all topics that the group reads. It has a hash if no topic can have the group's name, and
     is left out if it is `topic` itself. The last name is only for this topic and group. All begin with the group, so
-    that they have the prefix of its team.
+    that they have the prefix of its team. No queue has the same topic, because no queue can have the name of a group.
     """
-    prefix = _make_valid_group(group)[:PART_LENGTH]
+    prefix = _make_valid_group(group)[:PART_LENGTH].lstrip("-") or "group"  # commands would read `-` as an option
     usual_name = f"{group}.dlq" if VALID_GROUP.fullmatch(group) else f"{prefix}.{_hash_names('', group)}.dlq"
     spare_name = f"{prefix}.{_hash_names(topic, group)}.dlq"
     return [spare_name] if usual_name == topic else [usual_name, spare_name]

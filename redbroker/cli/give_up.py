@@ -39,7 +39,7 @@ def confirm_and_give_up(
         return
     source = TopicPartition(topic, partition)
     outcome = run_with_cluster(
-        settings, lambda cluster: give_up_and_wait(cluster, group, source, offset, dlq=plan.dlq, wait_s=WAIT_S)
+        settings, lambda cluster: give_up_and_wait(cluster, group, source, offset, wait_s=WAIT_S)
     )
     sentences = {
         "dead": f"gave up {position}: it is a dead letter in {plan.dlq}",

@@ -11,7 +11,7 @@ from redbroker.admin.moments import format_time
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
 from redbroker.admin.reports.outages import OutageRow
-from redbroker.admin.reports.waiting_keys import format_next_attempt, format_position
+from redbroker.admin.reports.waiting_keys import format_next_attempt, format_position, list_refusals
 from redbroker.admin.services import list_processes
 from redbroker.admin.wording import format_duration, format_ranges
 from redbroker.base.command_lines import format_command
@@ -160,6 +160,8 @@ def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
         lines += [escape_controls("  " + "  ".join(parts)), f"    {error}"]
     if key_count > len(rows):
         lines.append(f"  and {key_count - len(rows):,} others; --format json lists more")
+    refusals = list_refusals(row.get("refusal") for row in group["waiting_keys"])
+    lines += [_render_command(refusal) for refusal in refusals]  # each can end with a command
     if any(row["is_outage"] for row in rows):
         lines.append("records that wait for an outage go on by themselves when it ends")
     failing_rows = [row for row in rows if not row["is_outage"]]

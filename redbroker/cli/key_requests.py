@@ -10,6 +10,7 @@ from redbroker.admin.key_requests import (
     KeyPlan,
     count_records,
     describe_outcomes,
+    explain_refused,
     list_open_parts,
     plan_key_request,
     request_and_wait,
@@ -64,8 +65,11 @@ def confirm_and_request(
             f"The request has missed {format_count(missed_count, 'record')}: done already, not failing, or moved by a"
             " rebalance. See which keys still wait."
         )
+    if action == "give-up" and progress["failed"]:
+        records = format_count(progress["failed"], "record")
+        open_parts += run_with_cluster(settings, lambda cluster: explain_refused(cluster, group, records))
     for sentence in open_parts:
-        print_note(sentence)
+        print_note(escape_controls(sentence))
     if open_parts:
         raise typer.Exit(1)
 

@@ -13,6 +13,8 @@ from anyio.from_thread import start_blocking_portal
 from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.admin.reports.problems import waiting_work
 from redbroker.app.handlers import key_reporter
+from redbroker.app.topics.creation import AppTopics
+from redbroker.client.remote.brokers import raise_if_error
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.security.acls import Operation, ResourceType
 from tests.admin.skipped_events import test_resending
@@ -71,8 +73,8 @@ class Shop:
     @contextmanager
     def run(self, **options: Any) -> Iterator[RedBroker]:
         app = RedBroker(self.url, service_name=self.name, **self.login)
-        retry = Retry(attempts=None, keep_order=True, backoff="fixed", backoff_s=600)
-        defaults = {"group": self.name, "retry": retry, "dlq": f"{self.name}.dlq"}
+        retry = Retry(backoff="fixed", backoff_s=600)
+        defaults = {"group": self.name, "retry": retry}
 
         @app.topic(self.name, value=bytes).subscribe(**defaults | options)
         async def bill(value: bytes) -> None:
@@ -110,6 +112,12 @@ class Shop:
         return sum("give up record" in str(line) and self.name in str(line) for line in asyncio.run(load_lines()))
 
 
+async def give_up_as_0_12(cluster: Any, group: str, topic: str, partition: int, offset: int) -> None:
+    """Send the request with which a command of 0.12.0 gives up one record through a worker."""
+    fields = {"group_id": group, "topic": topic, "partition": partition, "offset": offset}
+    raise_if_error(await cluster.connection.ask("give_up_record", **fields))
+
+
 @pytest.mark.parametrize("scheme", ["redis", "kafka"])
 def test_a_waiting_key_is_shown_and_given_up(teams: Teams, scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting_work, "KEY_WAIT_S", 0.1)
@@ -127,6 +135,8 @@ def test_a_waiting_key_is_shown_and_given_up(teams: Teams, scheme: str, monkeypa
             assert r"ConnectionError: <b>[red]\x1b no tax, password=***" in text
         wait_until(lambda: "2 keys failing" in commands.out("services"), WAIT_S)
         wait_until(lambda: f"Group {name} has 2 waiting keys" in teams.redis("doctor").out, WAIT_S)
+        assert re.search(r"ConnectionError \(test_giving_up_outcome.py:\d+ in bill\)", teams.redis("doctor").out)
+        assert f"{name}.dlq" not in commands.out("services --format json") + commands.out("topic list")
 
         for wrong_position in (f"{name}:0:1", f"{name}:0:2", f"{name}:7:0"):
             assert "lists no key" in commands.error(f"group give-up {name} {wrong_position} --yes")
@@ -143,17 +153,74 @@ def test_a_waiting_key_is_shown_and_given_up(teams: Teams, scheme: str, monkeypa
     [dead_letter] = commands.json(f"dlq list {name}.dlq")
     assert "no tax" in str(dead_letter)
     assert shop.trace("lee") == ["dead", "done"]
+    assert f"Open dead letters in {name}.dlq" in teams.redis("doctor").out
+    commands.out(f"dlq retry {name}.dlq --all --yes")
+    with shop.run():
+        wait_until(lambda: "lee-1" in shop.handled, WAIT_S)
+    assert f"{name}.dlq" not in [link["topic"] for link in commands.json("services")["links"]]
 
 
-def test_without_a_dead_letter_topic_or_a_service_nothing_is_given_up(teams: Teams) -> None:
+def test_nothing_is_given_up_without_a_service_or_with_one_of_0_12_without_dlq(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(AppTopics, "choose_dead_letter_topic", lambda *_: None)  # what such a member reports
     shop = Shop(teams, "kept")
     shop.send("kim-1")
     command = f"group give-up {shop.name} {shop.name}:0:0 --yes"
-    with shop.run(dlq=None):
+    with shop.run():
         wait_until(shop.list_keys, WAIT_S)
         assert "give-up" not in shop.commands.out(f"group describe {shop.name}")
-        assert "add dlq=" in shop.commands.error(command)
+        assert "update the service" in shop.commands.error(command)
+        assert "update the service" in shop.commands.error(f"group give-up {shop.name} --all --yes")
     assert "start its service" in shop.commands.error(command)
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+def test_without_the_permission_a_record_waits_until_the_advised_command_has_run(
+    teams: Teams, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waiting_work, "KEY_WAIT_S", 0.1)
+    shop = Shop(teams, f"denied-{exactly_once}", "kafka")
+    group = f"other-{exactly_once}"  # alice has no permission for topics with this name
+    teams.redis.out(f"acl add alice -o all --group {group} --transactional-id {group}*")
+    shop.send("kim-1", "kim-2", "ann-1")
+    with shop.run(group=group, exactly_once=exactly_once) as app:
+        wait_until(lambda: "1 waiting key" in teams.redis(f"group describe {group}").out, WAIT_S)
+        assert not app.connection.engine.topics.refused  # it has not asked for the topic
+        errors = [shop.commands.error(f"group give-up {group} {what} --yes") for what in (f"{shop.name}:0:0", "--all")]
+        grant = f"acl add alice -o create -o write --topic {group}.dlq"
+        for text in (*errors, teams.redis.out(f"group describe {group}"), teams.redis("doctor").out):
+            assert f"redbroker {grant}" in text
+        assert shop.handled == ["ann-1"]
+        teams.redis.out(grant)
+        wait_until(lambda: teams.redis(f"group try-now {group} --all --yes") and "kim-2" in shop.handled, WAIT_S)
+    assert len(teams.redis.json(f"dlq list {group}.dlq")) == 1
+
+
+def test_a_command_of_0_12_gives_up_a_record(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def give_up_only(cluster: Any, group: str, partition: Any, offset: int, wait_s: float) -> str:
+        await give_up_as_0_12(cluster, group, *partition, offset)
+        return "unknown"
+
+    monkeypatch.setattr("redbroker.cli.give_up.give_up_and_wait", give_up_only)
+    shop = Shop(teams, "earlier", "kafka")
+    shop.send("kim-1", "kim-2")
+    with shop.run():
+        wait_until(shop.list_keys, WAIT_S)
+        shop.commands.out(f"group give-up {shop.name} {shop.name}:0:0 --yes")
+        wait_until(lambda: shop.handled == ["kim-2"], WAIT_S)
+    assert shop.trace("kim") == ["dead", "done"]
+
+
+def test_a_renamed_group_gets_the_dead_letters_in_the_topic_of_its_former_name(teams: Teams) -> None:
+    shop = Shop(teams, "former")
+    shop.send("kim-1")
+    shop.run_until_handled("kim-2", retry=Retry(attempts=1))
+    shop.failing.clear()
+    with shop.run(group=f"{shop.name}.new", formerly=shop.name):
+        wait_until(lambda: f"{shop.name}.dlq" in shop.commands(f"group describe {shop.name}.new").out, WAIT_S)
+        shop.commands.out(f"dlq retry {shop.name}.dlq --all --yes")
+        wait_until(lambda: "kim-1" in shop.handled, WAIT_S)
 
 
 def test_in_an_outage_giving_up_is_possible_but_not_advised(teams: Teams) -> None:
@@ -208,7 +275,7 @@ def test_keys_need_read_on_the_topic_and_giving_up_also_on_the_group(teams: Team
         assert bool(row["key"]) == bool(row["error"]) == (readable == "topic")
         assert f"Read {visible.title()}" in bob.error(f"group give-up {name} {name}:0:0 --yes")
         with pytest.MonkeyPatch.context() as patch:  # the worker also refuses a client that does not ask first
-            patch.setattr("redbroker.cli.give_up.plan_give_up", lambda cluster, *names: cluster.give_up_record(*names))
+            patch.setattr("redbroker.cli.give_up.plan_give_up", give_up_as_0_12)
             assert f"Read {visible.title()}" in bob.error(f"group give-up {name} {name}:0:0 --yes")
 
 
@@ -299,7 +366,9 @@ def test_an_event_that_is_skipped_behind_a_waiting_key_is_not_called_done(teams:
     app = shop.build_app()
     events = app.topic(shop.topic, value=test_resending.Added | test_resending.Fee)
 
-    @events.group(shop.group, retry=Retry(attempts=None, keep_order=True)).on(test_resending.Added)
+    @events.group(
+        shop.group,
+    ).on(test_resending.Added)
     async def add(event: test_resending.Added) -> None:
         assert event.id != 1
         shop.calls.append(event.id)

@@ -93,13 +93,12 @@ def test_try_now_makes_one_attempt_and_the_next_is_shown(
     shop = Shop(teams, "now", scheme)
     name = shop.name
     shop.send("kim-1", "kim-2", "zoe-hopeless")
-    with shop.run(dlq=None):
+    with shop.run():
         wait_for_keys(shop, 2)
         assert re.search(r"next in (9|10) m", shop.commands.out(f"group describe {name}"))
         wait_until(lambda: "Its next attempt comes in" in " ".join(teams.redis("doctor").out.split()), WAIT_S)
         [outcome] = shop.commands.json("trace zoe")["records"][-1]["groups"]
         assert outcome["due_ms"] > (time.time() + 500) * 1000
-        assert "add dlq=" in shop.commands.error(f"group give-up {name} --all --yes")
         shop.failing.clear()
         assert "1 succeeded, 1 failed again" in shop.commands.out(f"group try-now {name} --all --yes")
         time.sleep(1)  # the member sees the request several more times

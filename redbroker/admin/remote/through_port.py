@@ -147,12 +147,6 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
                 if error := self.connection.parse_error(result, Permission.READ_GROUP, name):
                     raise error
 
-    async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
-        response = await self.connection.ask(
-            "give_up_record", group_id=group, topic=topic, partition=partition, offset=offset
-        )
-        raise_if_error(response)
-
     async def request_keys(self, group: str, request: KeyRequest) -> None:
         response = await self.connection.ask(
             "request_keys",

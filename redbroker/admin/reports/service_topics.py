@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.base.retry_topics import Reader, find_retry_topics
+from redbroker.base.retry_topics import Reader, find_retry_topics, list_own_dead_letter_topics
 from redbroker.engine.metadata.configs import default_dlq_name
 
 if TYPE_CHECKING:
@@ -60,6 +60,10 @@ def _pair_dead_letter_topics(facts: ServiceFacts, dead_letters: Sequence[DeadLet
     for topic in sorted(facts.topics):
         yield default_dlq_name(topic), topic
     yield from sorted(declared)
+    for name, group in sorted(facts.groups.items()):
+        for topic in sorted(group.lags):
+            for own_topic in list_own_dead_letter_topics(topic, name):
+                yield own_topic, topic
     for letters in dead_letters:
         group = facts.groups.get(letters["group"] or "")
         if group is not None and group.lags:

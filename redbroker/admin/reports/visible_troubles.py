@@ -38,7 +38,7 @@ def select_troubles(facts: ServiceFacts, request: ReportRequest) -> ServiceFacts
 
 def _hide_key_errors(report: KeyReport, request: ReportRequest) -> KeyReport:
     keys = [
-        key if request.allows(Permission.READ_TOPIC, key.topic) else key._replace(reason="", cause="")
+        key if request.allows(Permission.READ_TOPIC, key.topic) else key._replace(reason="", cause="", refusal="")
         for key in report.oldest
     ]
     return report._replace(oldest=keys)

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 NO_MEMBER = ""
 """Stands for a member id: the keys whose partitions no member reports now."""
+REFUSALS_MAX = 3
 
 
 class WaitingKeyRow(TypedDict):
@@ -41,7 +42,7 @@ class WaitingKeyRow(TypedDict):
     offset: int
     key: str | None
     error: str | None
-    """None if the reader may not read the topic. So are `key`, `cause` and `dlq`."""
+    """None if the reader may not read the topic. So are `key`, `cause`, `dlq` and `refusal`."""
     cause: str | None
     """The type of the error, and the line that has raised it."""
     cause_keys: int
@@ -59,7 +60,9 @@ class WaitingKeyRow(TypedDict):
     member: str
     dlq: str | None
     command: str | None
-    """Gives the record up. None if its handler has no dead-letter topic."""
+    """Gives the record up. None if its member cannot: one of 0.12.0 without `dlq=`."""
+    refusal: NotRequired[str | None]
+    """Why its dead letter or its copy for a retry topic cannot be stored. A worker of 0.12.0 leaves this key out."""
 
 
 class WaitingKeysSummary(TypedDict):
@@ -232,12 +235,18 @@ def build_key_rows(group: str, reports: Mapping[str, KeyReport], request: Report
                 member=member_id,
                 dlq=report.dlq if may_read else None,
                 command=format_command("group give-up", group, position) if report.dlq else None,
+                refusal=key.refusal if may_read and key.refusal else None,
             )
             rows.append(row)
     rows_by_cause = defaultdict(list)
     for row in sorted(rows, key=lambda row: row["since_ms"]):
         rows_by_cause[row["cause"]].append(row)
     return take_turns(rows_by_cause.values())
+
+
+def list_refusals(refusals: Iterable[str | None]) -> list[str]:
+    """Return the first few of the different refusals of waiting keys. They can differ for each key, as in a size."""
+    return list(dict.fromkeys(filter(None, refusals)))[:REFUSALS_MAX]
 
 
 def take_turns[T](lists: Iterable[list[T]]) -> list[T]:

@@ -31,6 +31,7 @@ from redbroker.admin.trace.renamed import merge_renamed_groups, rename_dead_lett
 from redbroker.admin.trace.skipped import mark_skipped
 from redbroker.admin.visible_renames import load_visible_renames
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import list_own_dead_letter_topics
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.rules.skipped_events import parse_ledger
 
@@ -264,7 +265,8 @@ class _Round:
         """Read the retry topics of a group. If a retry or dead letter may have been missed, set `progress.doubt`."""
         names = select_retry_topics_of(topic_name, progress.group, self._cluster.get_topics())
         topics = self._select_readable(names)
-        usual_letter_topics = [f"{topic_name}.dlq", f"{progress.group}.dlq", f"{topic_name}.{progress.group}.dlq"]
+        usual_letter_topics = [f"{topic_name}.dlq", f"{topic_name}.{progress.group}.dlq"]
+        usual_letter_topics += list_own_dead_letter_topics(topic_name, progress.group)
         if len(topics) < len(names) or any(map(self._is_visible_but_unreadable, usual_letter_topics)):
             progress.doubt = HIDDEN_FAILURES
         if self.evidence.reads_all_topics:

@@ -41,7 +41,7 @@ NOT_COMMITTED = (
     " it restarts or rebalances before the commit."
 )
 MAYBE_HANDLED_AGAIN = (
-    "The group may have handled it again since: when it failed, an earlier record waited for a retry with keep_order."
+    "The group may have handled it again since: when it failed, an earlier record waited for its next attempt."
     " Only a restart or rebalance during that wait would have repeated it, and it is not known whether there was one."
 )
 REPETITIONS: Mapping[Repetition, str] = {

@@ -24,6 +24,8 @@ def describe_waiting_key(group: str, rows: Iterable[WaitingKeyRow], copy: Copy) 
             detail = "Its key waits for it."
             if row["is_outage"]:
                 detail += " It goes on by itself when the outage ends."
+            elif refusal := row.get("refusal"):
+                detail += f" {refusal}"
             elif row["command"]:
                 detail += f" Fix the error, or turn it into a dead letter: `{row['command']}`."
             error = row["error"] or ""

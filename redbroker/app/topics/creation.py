@@ -104,8 +104,6 @@ class AppTopics:
 
     def _is_taken(self, name: str) -> bool:
         """Return whether a group cannot keep its dead letters under this name, because it serves something else."""
-        if any(queue.dlq == name for queue in self._queues):  # `queue delete` would delete them
-            return True
         topics = self._engine.topics.all()  # `get` would ask the brokers for the topic from now on
         if name in topics:
             return topics[name].compacted  # it would keep only the last one of each key

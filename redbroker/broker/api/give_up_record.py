@@ -1,6 +1,6 @@
 """GiveUpRecord: Ends the retries of the record for which a key of a group waits. Kafka does not have this API.
 
-It needs Read on the group and on the topic, like a commit that passes the record.
+It needs Read on the group and on the topic, like a commit that passes the record. Only commands of 0.12.0 send it.
 """
 
 from typing import Any

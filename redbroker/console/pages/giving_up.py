@@ -7,6 +7,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.giving_up import OUTAGE_WARNING, plan_give_up
+from redbroker.admin.key_requests import plan_key_request
 from redbroker.admin.reports.waiting_keys import parse_position
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_user
@@ -36,11 +37,13 @@ async def show_give_up(request: Request) -> Response:
 
 
 async def give_up(request: Request) -> Response:
-    """Give up a record, and open the page of its group, which follows the outcome: `POST /group/give-up?…`."""
+    """Give up a record, and open the page that follows the outcome: `POST /group/give-up?…`."""
     name = request.query_params.get("name", "")
     get_user(request).require_change(Permission.READ_GROUP, name)
-    await get_cluster(request).give_up_record(name, *parse_position(request.query_params.get("record", "")))
-    return RedirectResponse(f"/group?{urlencode({'name': name, 'given_up': 1})}", 303)
+    cluster = get_cluster(request)
+    plan = await plan_key_request(cluster, name, "give-up", positions=[request.query_params.get("record", "")])
+    await cluster.request_keys(name, plan.request)
+    return RedirectResponse(f"/group/keys/outcome?{urlencode({'name': name, 'id': plan.request.id})}", 303)
 
 
 routes = [Route("/group/give-up", show_give_up), Route("/group/give-up", give_up, methods=["POST"])]

@@ -172,7 +172,6 @@ async def show_group(request: Request) -> Response:
         members=members,
         escape_invisible=escape_invisible,
         waiting_keys=snapshot["waiting_keys"][:KEYS_MAX],
-        has_given_up="given_up" in request.query_params,
         problem_report=await load_problem_report(request),
         rename_notes=[describe_rename(old, new) for old, new in sorted(related_names)],
         # It is unknown which members without a label share a process.

@@ -7,7 +7,14 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.giving_up import OUTAGE_WARNING
-from redbroker.admin.key_requests import KeyPlan, describe_outcomes, is_running, list_open_parts, plan_key_request
+from redbroker.admin.key_requests import (
+    KeyPlan,
+    describe_outcomes,
+    is_running,
+    list_open_parts,
+    load_refusals,
+    plan_key_request,
+)
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
@@ -58,6 +65,7 @@ async def show_outcome(request: Request) -> Response:
     get_user(request).require(Permission.DESCRIBE_GROUP, name)
     request_id = request.query_params.get("id", "")
     progress = await get_cluster(request).load_report(catalog.GROUP_KEY_PROGRESS, name, id=request_id)
+    refusals = await load_refusals(get_cluster(request), name) if progress["failed"] else []
     return render_page(
         request,
         "groups/group_keys_outcome.html",
@@ -65,7 +73,7 @@ async def show_outcome(request: Request) -> Response:
         query=request.url.query,
         is_running=is_running(progress),
         outcomes=describe_outcomes(progress),
-        open_parts=list_open_parts(progress),
+        open_parts=[*list_open_parts(progress), *map(escape_invisible, refusals)],
     )
 
 

@@ -18,7 +18,7 @@ from redbroker.admin.reports.problems.subjects import (
     is_application,
 )
 from redbroker.admin.reports.problems.symptoms import BEHIND_S, get_due, get_wait_s
-from redbroker.admin.reports.waiting_keys import advise_next_attempt
+from redbroker.admin.reports.waiting_keys import advise_next_attempt, list_refusals
 from redbroker.admin.wording import format_duration, generalize_cause, join_names, list_names
 from redbroker.base.command_lines import format_command
 from redbroker.base.units import format_count
@@ -259,9 +259,8 @@ def _describe_late_group(facts: ServiceFacts, group: str, links: Sequence[LinkRo
     key_count = sum(summary["count"] for summary in summaries)
     keys = format_count(key_count, "waiting key")
     if summaries:
-        remedy = "Fix its error before retention deletes them, or turn it into a dead letter." + advise_next_attempt(
-            group, summaries
-        )
+        remedy = "Fix its error before retention deletes them, or turn it into a dead letter."
+        remedy += advise_next_attempt(group, summaries) + _describe_refusals(facts, group)
         if failed_s >= KEY_WAIT_S:
             failure = f"A message has failed for {format_duration(failed_s)}, and holds up the later ones of its key."
             return describe(
@@ -293,6 +292,13 @@ def _describe_late_group(facts: ServiceFacts, group: str, links: Sequence[LinkRo
     if subject == "queue":
         remedy += " That does not help if a limit holds its jobs back."
     return describe("behind", sentence=f"{title} is behind", remedy=remedy, fingerprint=fingerprint)
+
+
+def _describe_refusals(facts: ServiceFacts, group: str) -> str:
+    """Return why the dead letters or retries of a group's waiting keys are refused, each reason after a space."""
+    reports = facts.groups[group].key_reports.values()
+    refusals = list_refusals(key.refusal for report in reports for key in report.oldest)
+    return "".join(f" {refusal}" for refusal in refusals)
 
 
 def _build_group_problem(facts: ServiceFacts, group: str, links: Sequence[LinkRow]) -> partial[Problem]:
