@@ -77,8 +77,8 @@ class BatchRecord:
 
         ctx.records[index].fail(ValueError("no customer"))
 
-        Only the first error counts. Raises TypeError if `error` is not an exception, and RuntimeError if the handler
-        has returned already.
+        If it waits, the later records of its key in this call are not done, and run again after it. Only the first
+        error counts. Raises TypeError if `error` is not an exception, and RuntimeError if the handler has returned.
         """
         if not isinstance(error, Exception):
             raise TypeError(f'error = {error!r} is wrong: it is an exception, as in fail(ValueError("no customer")).')
@@ -89,8 +89,8 @@ class BatchRecord:
         if self.error is None:
             self.error = error
 
-    def _fail_by_result(self, error: Exception) -> None:
-        """Fail this record after the handler has returned, because its result cannot be stored."""
+    def _fail_after_call(self, error: Exception) -> None:
+        """Fail this record after its handler has ended: with the call's exception, or because of its result."""
         self.error = error
 
     def __enter__(self) -> None:
@@ -181,14 +181,14 @@ class BatchContext(SendingContext):
     - A batch begins after the one before it. Retries form batches, too. In `app.test()`, `t.advance` ends `batch_wait`.
     - `parallel_by_key` is rejected. Health and metrics count records, not calls.
     - Records that cannot be decoded are left out, and `undecodable` applies to each.
-    - With `to`, return a list with one result or None for each value. A result gets the key of its record. Those of
-      failed records are not sent. If the handler returns None, the batch is done without results, with a warning.
-    - Before an exception makes dead letters, the handler is called with halves of the batch, to find the records that
-      cause it. That is no new attempt. Records that have failed with `fail` or in `with record:` are left out.
-    - If a failure stops the app, no record of the batch is committed. At a stop or rebalance, running batches may
-      finish.
+    - If the handler raises, it is called with halves of the batch, until a record fails alone. Only that one uses an
+      attempt. Records that have failed with `fail` or in `with record:` are left out.
+    - If a failed record waits, the later ones of its key in the same call run again after it.
+    - With `to`, return a list with one result or None for each value. A result gets the key of its record, and is sent
+      only if that record is done. If the handler returns None, the batch is done without results, with a warning.
+    - At a stop or rebalance, running batches may finish.
     - If the process dies twice, the records of its batches run alone. Only then does `delivery_limit` count.
-    - A batch has one span, with a link to the trace of each record. Log records name the first record, or the one whose
+    - A call has one span, with a link to the trace of each record. Log records name the first record, or the one whose
       `with record:` runs.
     - With `exactly_once`, send within `with record:`. If you send outside of it and a record fails, all sends of the
       call are discarded. The handler is then called again with the other records, which is no new attempt. Jobs with

@@ -45,7 +45,7 @@ from redbroker.app.handlers.order.key_guard import KeyGuard
 from redbroker.app.handlers.order.partition_work import Limits
 from redbroker.app.handlers.order.record_loader import RecordLoader
 from redbroker.app.handlers.pauses import Pauses
-from redbroker.app.handlers.read_limits import AHEAD_RECORDS_MAX, ReadLimits
+from redbroker.app.handlers.read_limits import ReadLimits
 from redbroker.app.handlers.reader import RecordReader
 from redbroker.app.handlers.rebalances import Rebalances
 from redbroker.app.handlers.start.group_start import GroupStart
@@ -70,12 +70,6 @@ CONCURRENCY = 16
 """Default of `concurrency`, unless `parallel_by_key` is larger."""
 IN_FLIGHT = 50
 """Records in flight at which a partition is paused, or two per parallel handler, or two batches, if that is more."""
-
-
-def _writes_notes(subscription: Subscription) -> bool:
-    """Return whether the commits of a subscription have notes of the records that are done behind one that waits."""
-    # With `exactly_once`, all results of a batch belong to its last record. A note could name only some of its records.
-    return not (subscription.options["exactly_once"] and subscription.batch)
 
 
 class SubscriptionRunner(Runner):
@@ -127,7 +121,6 @@ class SubscriptionRunner(Runner):
             engine.done_journals,
             self._skipped_events,
             connection._bookkeeping,
-            writes=_writes_notes(subscription),
         )
         self.buffer = self._make_buffer(sender, transactions, instance.producer.config.buffer_bytes)
         """The results that wait for a transaction, with `exactly_once`."""
@@ -347,13 +340,8 @@ class SubscriptionRunner(Runner):
     def _make_commits(
         self, redelivery_lock: asyncio.Lock, restart_positions: dict[TopicPartition, OffsetAndMetadata]
     ) -> SubscriptionCommits:
-        """Return the part that commits offsets, and counts deliveries, to find a record that kills its process.
-
-        With `keep_order`, handlers run far ahead of a key that waits. If commits have no notes, which list the done
-        records after their offset, deliveries must be counted that far ahead.
-        """
+        """Return the part that commits offsets, and counts deliveries, to find a record that kills its process."""
         subscription = self.subscription
-        is_ahead_without_notes = subscription.retry.keep_order and not _writes_notes(subscription)
         return SubscriptionCommits(
             self.consumer,
             lambda: self.reader.find_committable_offsets(),
@@ -362,7 +350,6 @@ class SubscriptionRunner(Runner):
             fast_recovery=subscription.options["fast_recovery"],
             buffer=self.buffer,
             batch=subscription.batch or 1,
-            ahead_records=AHEAD_RECORDS_MAX if is_ahead_without_notes else 0,
             restart_positions=restart_positions,
             skipped_events=self._skipped_events,
             done_notes=self._done_notes,
@@ -391,7 +378,6 @@ class SubscriptionRunner(Runner):
             in_flight_max=max(IN_FLIGHT, 2 * parallel * batch_size),
             batch=batch_size,
             batch_wait_ms=subscription.batch_wait_ms or 0,
-            batch_has_gaps=self.buffer is None,  # the results of a batch are stored together
             keeps_order=bool(subscription.retry.keep_order),
         )
         return Executor(
@@ -456,7 +442,7 @@ class SubscriptionRunner(Runner):
             problems=self.failed_work,
         )
         if subscription.batch is not None:
-            return BatchProcessor(parts, restart_call_timer=self.executor.restart_call_timer)
+            return BatchProcessor(parts, note_call=self.executor.note_batch_call)
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
         is_idempotent = instance.producer.config.enable_idempotence
         return RecordProcessor(parts, start_next_handler=self.executor.release if is_idempotent else None)

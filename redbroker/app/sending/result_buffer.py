@@ -100,6 +100,8 @@ class Results:
         self.job_ids: set[str] = set()
         """The ids of jobs, which cannot run before the transaction is committed."""
         self.record_key: bytes | None = None
+        self.first_offset: int | None = None
+        """Of the first record of a batch, whose results are all filed under its last record."""
         self.source: Source | None = None
         self._source_bytes = 0
         self._closed_reason = ""
@@ -271,6 +273,21 @@ class ResultBuffer:
         """Return the results of the current attempt at a record. If it has none yet, begin them."""
         results_by_offset = self._results.get(TopicPartition(record.topic, record.partition), {})
         return results_by_offset.get(record.offset) or self.begin(record)
+
+    def move_before_batches(self, partition: TopicPartition, offset: int) -> int:
+        """Return the highest offset up to this one that does not lie within a batch whose results are not stored yet.
+
+        A record that waits can lie between those of a batch. A commit of its offset would cover only the first of them,
+        without their results. A note of done records always covers all of them, or none.
+        """
+        results_by_offset = self._results.get(partition, {})
+        for last_offset in sorted(results_by_offset, reverse=True):
+            if last_offset < offset:
+                break
+            first_offset = results_by_offset[last_offset].first_offset
+            if first_offset is not None:
+                offset = min(offset, first_offset)
+        return offset
 
     def measure(self, partition: TopicPartition) -> tuple[int, int]:
         """Return how many records of a partition have results here, and the memory of these."""

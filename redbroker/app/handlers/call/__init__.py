@@ -8,7 +8,7 @@ decoder.py            decodes a record; one that cannot be decoded, or has no ha
 failed_attempts.py    after a failure: the next attempt, or a dead letter
 dead_letters.py       stores dead letters; a record waits while its dead letter is refused
 requested_records.py  the records that an operator has asked to try now or to give up
-batch_parts.py        finds the records for which a batch handler raises
+batch_parts.py        the records that a call of a batch handler leaves to do, and their halves
 batch_results.py      what a batch handler sends with `exactly_once`
 result_sender.py      sends what a handler returns to the topic `to`
 record_outages.py     which failure is an outage, and which records wait for its end

@@ -1,51 +1,82 @@
-"""Finds the records of a batch for which its handler raises, by calling it with halves.
+"""Collects the records that a call of a batch handler leaves to do, and says in which parts they run again.
+
+If the handler raises, it is called with halves, until a record fails alone:
 
     0 1 2 3 4 5 6 7   raises
     0 1 2 3           returns
             4 5 6 7   raises
             4 5       raises
             4         returns
-              5       raises: the only dead letter
+              5       raises: only this record uses an attempt
                 6 7   returns
 
-The parts run in the order of their records, so that an older value of a key never replaces a newer one.
+Each part is a call of its own, so its records are done when it returns. The executor starts the parts in their order,
+and leaves out the records of keys that have begun to wait: see `order/waiting_batches.py`.
 """
 
-from collections import deque
+from collections.abc import Callable, Sequence
 
+from redbroker.app.handlers.order.item import Key, by_offset
+from redbroker.app.handlers.order.partition_work import Failure, NotDone
 from redbroker.client.types import ConsumerRecord
 
-FAILED_CALLS_MAX = 20
-"""After so many in a row, the records are probably not the cause. The largest batch needs 15 to find one record."""
 
+class LeftRecords:
+    """The records of one call that are not done. `choose_key` returns the key by which a record is ordered."""
 
-class BatchParts:
-    """The parts of a batch with which its handler must still be called.
+    def __init__(self, choose_key: Callable[[ConsumerRecord], Key]) -> None:
+        self._choose_key = choose_key
+        self._records: list[ConsumerRecord] = []
+        self._failures: list[Failure] = []
+        self._first_offsets: dict[Key, int] = {}
+        self._blocked_keys: dict[Key, int] = {}  # each with the offset of its failed record
+        self._parts: list[Sequence[ConsumerRecord]] = []
 
-    After `FAILED_CALLS_MAX`, no part is split until a call returns. The parts that are left still get one call each,
-    because they may lie behind a run of bad records. Their sizes double, so there are few of them.
-    """
+    def has_earlier(self, record: ConsumerRecord) -> bool:
+        """Return whether an earlier record of the same key is left."""
+        return self._first_offsets.get(self._choose_key(record), record.offset) < record.offset
 
-    def __init__(self) -> None:
-        self.remaining: deque[list[ConsumerRecord]] = deque()
-        self._failed_call_count = 0
+    def is_held_back(self, record: ConsumerRecord) -> bool:
+        """Return whether an earlier record of the same key has failed, and is left."""
+        if not self._blocked_keys:
+            return False
+        return self._blocked_keys.get(self._choose_key(record), record.offset) < record.offset
 
-    def note_call(self, *, has_raised: bool) -> None:
-        """Count how many calls of the handler in a row have raised."""
-        self._failed_call_count = self._failed_call_count + 1 if has_raised else 0
+    def add(self, record: ConsumerRecord) -> None:
+        """Leave a record that runs again without using an attempt."""
+        key = self._choose_key(record)
+        self._records.append(record)
+        self._first_offsets[key] = min(record.offset, self._first_offsets.get(key, record.offset))
 
-    @property
-    def may_split(self) -> bool:
-        """Whether a failed part may be halved: fewer than `FAILED_CALLS_MAX` calls in a row have raised."""
-        return self._failed_call_count < FAILED_CALLS_MAX
+    def add_failed(self, record: ConsumerRecord) -> None:
+        """Leave a record that has failed, and so hold back the later ones of its key."""
+        key = self._choose_key(record)
+        self.add(record)
+        self._blocked_keys[key] = min(record.offset, self._blocked_keys.get(key, record.offset))
 
-    def repeat(self, records: list[ConsumerRecord]) -> None:
-        """Let the next call have these records, if there are any."""
-        if records:
-            self.remaining.appendleft(records)
+    def add_wait(self, failure: Failure) -> None:
+        """Leave a failed record that must wait."""
+        self.add_failed(failure.record)
+        self._failures.append(failure)
 
-    def split(self, records: list[ConsumerRecord]) -> None:
-        """Let the next calls have the halves of these records."""
+    def keep_together(self, records: Sequence[ConsumerRecord]) -> None:
+        """Let these records have a call of their own, as far as they are left."""
+        self._parts.append(records)
+
+    def split(self, records: Sequence[ConsumerRecord]) -> None:
+        """Let each half of these records have a call of its own, as far as they are left."""
         middle = len(records) // 2
-        self.repeat(records[middle:])
-        self.repeat(records[:middle])
+        self.keep_together(records[:middle])
+        self.keep_together(records[middle:])
+
+    def raise_if_any(self) -> None:
+        """Raise `NotDone` with the records that are left, if there are any.
+
+        Only the first record of a key can wait. A later one that has failed runs again after it.
+        """
+        if not self._records:
+            return
+        failures = [failure for failure in self._failures if not self.has_earlier(failure.record)]
+        waiting_offsets = {failure.record.offset for failure in failures}
+        others = [record for record in self._records if record.offset not in waiting_offsets]
+        raise NotDone(failures, sorted(others, key=by_offset), self._parts)

@@ -1,10 +1,10 @@
 """Handles a batch of records with one call of the handler. Each record then has the fate that `processor.py` describes.
 
-    decode each ──► handler(values) ──► send the results to `to` ──► store the failed records again
+    decode each ──► handler(values) ──► send the results to `to` ──► retry the failed records, or give them up
 
-The handler fails all records if it raises, and single ones with `BatchRecord.fail`. Before its exception makes dead
-letters, `batch_parts.py` finds the records that cause it. Records that an outage may have failed are not done, and run
-again in other batches.
+A record fails by `BatchRecord.fail`, by its result, or by an exception of a call in which it is alone. After any other
+exception, the records run again in halves: see `batch_parts.py`. If a record waits, the later ones of its key are not
+done either, although the handler has had them.
 """
 
 import asyncio
@@ -12,22 +12,22 @@ import contextlib
 import copy
 import itertools
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
-from redbroker.app.calls.after_set import read_after_set_ids
 from redbroker.app.calls.attempt_errors import find_bound_variables, release_after_attempt
+from redbroker.app.calls.fault_rule import Call
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.outage_watch import format_reason
 from redbroker.app.calls.sentry_scopes import fork_scope
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord, Decoded, begin_records, end_records
-from redbroker.app.handlers.call.batch_parts import BatchParts
+from redbroker.app.handlers.call.batch_parts import LeftRecords
 from redbroker.app.handlers.call.batch_results import BatchResults
 from redbroker.app.handlers.call.failed_attempts import FailedRecord
 from redbroker.app.handlers.call.processor import CallParts, Processor
-from redbroker.app.handlers.order.partition_work import NotDone
+from redbroker.app.handlers.order.item import Key
+from redbroker.app.handlers.order.partition_work import Failure, NotDone
 from redbroker.app.sending.result_buffer import Source
 from redbroker.base.folded_log import Reminders
 from redbroker.base.types import TopicPartition
@@ -46,50 +46,51 @@ RETURNED_NONE = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class BatchAttempt:
-    """One attempt at a batch. It has several calls of the handler if the batch is split to find its bad records."""
+class NoteCall(Protocol):
+    """Tells the executor whether the handler of the current task has raised or returned."""
 
-    span: Any
-    parts: BatchParts = field(default_factory=BatchParts)
-    """The records with which the handler must still be called."""
-    dead_letters: list[FailedRecord] = field(default_factory=list)
-    """The records that have failed for the last time. They are stored after the last call."""
+    def __call__(self, *, has_raised: bool) -> None: ...
 
 
 class EndedCall(NamedTuple):
-    """One call of a batch handler, which has `returned` something or raised `error`."""
+    """One call of a batch handler, which has returned or has raised `error`."""
 
     records: tuple[BatchRecord, ...]
     results: BatchResults | None
     """What the handler has sent, with `exactly_once`."""
-    returned: Any
+    returned: dict[BatchRecord, Any]
+    """The results for the option `to` that are not sent yet."""
     error: Exception | None
-    not_done: NotDone | None
-    """The records that an outage may have failed, if there are any. They run again, and use no attempt."""
+    began: Call
+    shows_success: bool
+    """Whether its records that have not failed show that an outage is over."""
 
     @property
-    def outage_offsets(self) -> set[int]:
-        """The offsets of the records in `not_done`."""
-        return set() if self.not_done is None else self.not_done.offsets
+    def is_void(self) -> bool:
+        """Whether the records that have not failed must run again, too.
+
+        They must if the handler has raised, or if a failed record may have caused a send that belongs to no record.
+        """
+        if self.error is not None:
+            return True
+        has_shared_sends = self.results is not None and self.results.has_sends_outside_blocks
+        return has_shared_sends and any(record.error is not None for record in self.records)
 
 
 class BatchProcessor(Processor):
-    """Processes the batches of one subscription.
+    """Processes the batches of one subscription."""
 
-    restart_call_timer  called before a task calls the handler once more, so that it does not count as stuck
-    """
-
-    def __init__(self, parts: CallParts, *, restart_call_timer: Callable[[], None]) -> None:
+    def __init__(self, parts: CallParts, *, note_call: NoteCall) -> None:
         super().__init__(parts)
         self._handler = parts.functions.first
-        self._restart_call_timer = restart_call_timer
+        self._note_call = note_call
+        self._choose_key = parts.outages.choose_key
         self._reminders = Reminders(log)
 
     async def process(self, records: list[ConsumerRecord]) -> None:
         """Wait until these records of one partition may run, handle them, and return when all are done.
 
-        Raises `NotDone` if some must run again. Any other exception stops the subscription.
+        Raises `NotDone` if some must run again.
         """
         first = records[0]
         topic = self._subscription.topic
@@ -112,7 +113,7 @@ class BatchProcessor(Processor):
             if self._buffer is not None:
                 self._buffer.finished.set()  # wakes the task that commits
 
-    # --- one attempt ---------------------------------------------------------------------------------------------
+    # --- one call ------------------------------------------------------------------------------------------------
 
     async def _deliver_with_crash_guard(self, records: list[ConsumerRecord], span: Any) -> None:
         """Call the handler with a batch. If the partition's previous member died, first commit where this batch ends.
@@ -129,106 +130,38 @@ class BatchProcessor(Processor):
         await self._deliver_all([record], span)
 
     async def _deliver_all(self, records: list[ConsumerRecord], span: Any) -> None:
-        """Call the handler with the records that can be decoded, and again with parts of them as long as needed.
-
-        Raises `NotDone` with the records that must run again: those that wait for an outage to end, and those that the
-        handler has not got. If an undecodable record must stop the subscription, the batch ends before it. It then
-        raises as the first of the next batch, so that all before it are committed.
-        """
+        """Call the handler with the records that can be decoded. Raises `NotDone` with those that must run again."""
         self._handler.check_threads()  # raises if too many timed-out calls still run
-        batch, undecoded_records = await self._decode_all(records, span)
-        attempt = BatchAttempt(span)
-        not_done = None
-        try:
-            if batch:
-                await self._handle_part(batch, attempt)
-            while attempt.parts.remaining:
-                await self._handle_next_part(attempt)
-        except NotDone as raised:
-            not_done = raised
-        # Store the dead letters only now: so they keep their order, and a cancelled batch does not store them twice.
-        if attempt.dead_letters:
-            await self._retry_or_give_up_all(sorted(attempt.dead_letters, key=lambda failure: failure.record.offset))
-        if not_done is not None:
-            uncalled_records = itertools.chain(*attempt.parts.remaining)
-            raise NotDone(not_done.failures, [*not_done.others, *uncalled_records, *undecoded_records])
-        if undecoded_records:
-            raise NotDone([], undecoded_records)
+        left = LeftRecords(self._choose_key)
+        batch = await self._decode_all(records, span, left)
+        if batch:
+            call = await self._call_handler(batch)
+            await self._plan_repetition(call, left)
+            succeeded = await self._settle_records(call, left)
+            self._keep_successes(call, succeeded, left)
+            if error := call.error or next((record.error for record in call.records if record.error), None):
+                record_error(span, error)
+        left.raise_if_any()
 
-    async def _decode_all(self, records: list[ConsumerRecord], span: Any) -> tuple[list[Decoded], list[ConsumerRecord]]:
-        """Decode records until one must stop the subscription. Return those for the handler, and the undecoded rest.
-
-        If that is the first record, raise its error. Records that are done without a handler are in neither list.
-        """
+    async def _decode_all(self, records: list[ConsumerRecord], span: Any, left: LeftRecords) -> list[Decoded]:
+        """Return the records for the handler. Add an undecodable one that waits to `left`, with the rest of its key."""
         batch: list[Decoded] = []
-        for index, record in enumerate(records):
+        for record in records:
+            if left.is_held_back(record):
+                left.add(record)
+                continue
             try:
                 handler_and_record = await self._decoder.decode(record, span)
-            except Exception:
-                if index == 0:
-                    raise
-                return batch, records[index:]
-            if handler_and_record is not None:
+            except NotDone as not_done:
+                left.add_wait(not_done.failures[0])
+                continue
+            if handler_and_record is not None:  # otherwise it is done without a handler
                 _, decoded = handler_and_record
                 batch.append((record, decoded))
-        return batch, []
-
-    async def _handle_next_part(self, attempt: BatchAttempt) -> None:
-        """Take the next part of a split batch, and handle it. It is decoded anew, because a call may change values."""
-        records = attempt.parts.remaining.popleft()
-        await self._confirm_session()
-        self._restart_call_timer()
-        batch, undecoded_records = await self._decode_all(records, attempt.span)
-        attempt.parts.repeat(undecoded_records)  # they become the next part, whose first record raises its error
-        if batch:
-            fields = LogFields(describe_record, records[0], self._subscription.topic.name, self._subscription.group)
-            fields.after_set_ids = read_after_set_ids(records)  # a header that the handler's sends must pass on
-            with fields:
-                await self._handle_part(batch, attempt)
-
-    # --- one call ------------------------------------------------------------------------------------------------
-
-    async def _handle_part(self, batch: list[Decoded], attempt: BatchAttempt) -> None:
-        """Call the handler once, send its results, and retry the records that have failed.
-
-        Add the records that need another call to `attempt.parts`, and those that have failed for the last time to
-        `attempt.dead_letters`. Raises `NotDone` if an outage may have failed some.
-        """
-        call = await self._call_handler(batch)
-        attempt.parts.note_call(has_raised=call.error is not None)
-        batch_error = call.error
-        split_records = []
-        if batch_error is None:
-            batch_error = await self._try_to_send_results(call)
-        elif attempt.parts.may_split:
-            split_records = self._choose_records_to_split(call, batch_error)
-            attempt.parts.split(split_records)
-
-        # A failure uses an attempt, unless its record runs again anyway: in a half of the batch, or after an outage.
-        failures = _collect_failures(call.records, batch_error)
-        split_offsets = {record.offset for record in split_records}
-        repeated_offsets = split_offsets | call.outage_offsets
-        counted_failures = [failure for failure in failures if failure.record.offset not in repeated_offsets]
-        await self._retry_or_collect(counted_failures, attempt.dead_letters)
-        if failures:
-            record_error(attempt.span, failures[0].error)
-
-        if call.not_done is None:  # no record waits for an outage to end
-            if batch_error is None:
-                self._keep_successes(call, failures, attempt.parts)
-            elif split_records:
-                log.info(SPLIT, self._handler.name, len(batch), format_reason(batch_error))
-            return
-        if call.results is None:  # without `exactly_once`, the successful records are done
-            self._count_handled(call.records, failures)
-            raise call.not_done
-        # With `exactly_once`, the successful records run again, too, so that all results are stored in their order.
-        split_or_failed_offsets = split_offsets | {failure.record.offset for failure in counted_failures}
-        repeated_records = [stored for stored, _ in batch if stored.offset not in split_or_failed_offsets]
-        raise NotDone(call.not_done.failures, repeated_records)
+        return batch
 
     async def _call_handler(self, batch: list[Decoded]) -> EndedCall:
-        """Call the handler once, catch its exception, and find out which records an outage may have failed."""
+        """Call the handler once, and catch its exception."""
         group = self._subscription.group
         records = begin_records(batch, self._subscription.topic.name, group)
         # With `exactly_once`, `results` collects what the handler sends, for the next transaction.
@@ -236,168 +169,243 @@ class BatchProcessor(Processor):
         sender = results or self._sender
         context = BatchContext(records, group, sender.send, self._sender.app)
         values = [decoded.value for _, decoded in batch]
-        returned = None
+        returned: dict[BatchRecord, Any] = {}
         batch_error = None
-        call = self._outages.begin_call(self._handler)
+        began = self._outages.begin_call(self._handler)
         earlier_inbox_skips = self._counts.inbox_skipped
         try:
-            with fork_scope():  # a Sentry scope for each call, because a split batch has several
-                returned = await self._handler.run(values, context, results)
+            with fork_scope():  # what the handler tells Sentry about one record must not stick to the others
+                returned = self._match_results(records, await self._handler.run(values, context, results))
         except Exception as error:
             batch_error = error
         finally:
             end_records(records)
             if results is not None:
                 results.close()
-        # The option `inbox` skips duplicates. A call that has skipped work does not show that an outage is over.
-        has_skipped = self._counts.inbox_skipped != earlier_inbox_skips
-        not_done = await self._outages.judge_batch(self._handler, records, call, batch_error, has_skipped=has_skipped)
-        return EndedCall(records, results, returned, batch_error, not_done)
+        # An inbox skips duplicates. A call that has skipped work does not show that an outage is over.
+        shows_success = batch_error is None and self._counts.inbox_skipped == earlier_inbox_skips
+        return EndedCall(records, results, returned, batch_error, began, shows_success)
 
-    def _keep_successes(self, call: EndedCall, failures: Sequence[FailedRecord], parts: BatchParts) -> None:
-        """Count the records of a call that have not failed. With `exactly_once`, give their results to the buffer.
-
-        What the handler has sent outside of `with record:` may stem from a failed record. If there are such sends and
-        failures, drop all results instead, and let the next call have the records that have not failed.
-        """
-        results = call.results
-        if results is not None:  # with `exactly_once`
-            if failures and results.has_sends_outside_blocks:
-                parts.repeat([record._stored for record in call.records if record.error is None])
-                return
-            stored_records = [record._stored for record in call.records]
-            results.move_successes_to_buffer(Source(stored_records, partial(self._fail_rejected, results)))
-        self._count_handled(call.records, failures)
-
-    def _count_handled(self, records: Sequence[BatchRecord], failures: Sequence[FailedRecord]) -> None:
-        """Count the successful records of a call, and take their earlier failures off the list of problems."""
-        count = len(records) - len(failures)
-        function = self._functions.names[self._handler]
-        self._counts.handled += count
-        self._problems.success_counts[function] += count
-        if not self._problems.has_any:
-            return
-        failed_offsets = {failure.record.offset for failure in failures}
-        for record in records:
-            if record._stored.offset not in failed_offsets:
-                origin = find_earlier_attempts(record._stored, self._subscription.topic.name)
-                self._problems.forget(function, (origin.partition, origin.offset))
-
-    def _choose_records_to_split(self, call: EndedCall, error: Exception) -> list[ConsumerRecord]:
-        """Return the records that the handler's `error` would make dead letters, although they may not be its cause.
-
-        The handler is then called with halves of them, to find those that fail.
-        """
-        # A timeout does not undo the work, which may go on in a thread or in the database. So further calls would do it
-        # a second time. Only a record that was retried already may run again, and only while no timed-out call still
-        # runs, or ever more threads would hang.
-        is_timeout = isinstance(error, TimeoutError)
-        if len(call.records) == 1 or (is_timeout and self._chain.threads.late_call_count > 0):
-            return []
-        outage_offsets = call.outage_offsets
-        chosen = []
-        for record in call.records:
-            if is_timeout and record.attempt == 1:
-                continue
-            if record.error is not None or record._stored.offset in outage_offsets:  # its own failure is known
-                continue
-            if self._becomes_dead_letter(FailedRecord(record._stored, record.attempt, error)):
-                chosen.append(record._stored)
-        return chosen
-
-    # --- results -------------------------------------------------------------------------------------------------
-
-    async def _try_to_send_results(self, call: EndedCall) -> Exception | None:
-        """Send what the handler has returned, if the option `to` is set. Return an error that fails the whole batch."""
+    def _match_results(self, records: Sequence[BatchRecord], returned: Any) -> dict[BatchRecord, Any]:
+        """Return the result for `to` of each record that has one. Raises TypeError if the list does not fit."""
         topic = self._subscription.options["to"]
         if topic is None:
-            return None
-        try:
-            await self._send_results(topic, call)
-        except Exception as error:
-            return error
-        return None
-
-    async def _send_results(self, topic: str, call: EndedCall) -> None:
-        """Send each value that the handler has returned to `topic`, with the key of its record.
-
-        If one is rejected, only its record fails. Raises TypeError unless there is one value for each record.
-        """
-        records = call.records
-        returned = call.returned
-        results = call.results
+            return {}
         if returned is None:
             if any(record.error is None for record in records):
                 self._reminders.warn(RETURNED_NONE, self._handler.name, topic)
-            return
+            return {}
         if not isinstance(returned, list | tuple) or len(returned) != len(records):
             description = f"{len(returned)} results" if isinstance(returned, list | tuple) else type(returned).__name__
             raise TypeError(
                 f"{self._handler.name} returned {description} for {len(records)} records. Fix: return a list with one"
                 " result or None for each record, or send with ctx.send(…)."
             )
+        return {record: value for record, value in zip(records, returned, strict=True) if value is not None}
 
-        async def send(record: BatchRecord, value: Any) -> None:
-            try:
-                sender = self._sender if results is None else results.results_of(record)
-                await sender.send(topic, value, key=record.key)
-            except Exception as error:
-                record._fail_by_result(error)
+    # --- an exception of the handler -----------------------------------------------------------------------------
+
+    async def _plan_repetition(self, call: EndedCall, left: LeftRecords) -> None:
+        """If the handler has raised, decide whether that fails its records, and in which parts they run again."""
+        error = call.error
+        if error is None:
+            self._note_call(has_raised=False)
+            return
+        is_outage = await self._outages.may_be_outage(error)
+        if not is_outage:
+            self._note_call(has_raised=True)
+        suspects = [record for record in call.records if record.error is None]  # the others have errors of their own
+        if len(call.records) == 1:
+            _fail_all(suspects, error)
+        elif suspects and not is_outage:  # in an outage, the executor goes on with single records
+            left.split([record._stored for record in suspects])
+            if self._must_wait_together(suspects, error):
+                _fail_all(suspects, error)
+            else:
+                log.info(SPLIT, self._handler.name, len(call.records), format_reason(error))
+
+    def _must_wait_together(self, records: Sequence[BatchRecord], error: Exception) -> bool:
+        """Return whether all records of a call use an attempt, because its halves must not run at once.
+
+        A timeout does not undo the work, which may go on in a thread or in the database. So further calls would do it a
+        second time. Only records that are being retried anyway run again at once, and only while no timed-out call
+        still runs, or ever more threads would hang.
+        """
+        if not isinstance(error, TimeoutError):
+            return False
+        return self._chain.threads.late_call_count > 0 or all(record.attempt == 1 for record in records)
+
+    # --- the fate of each record ---------------------------------------------------------------------------------
+
+    async def _settle_records(self, call: EndedCall, left: LeftRecords) -> list[BatchRecord]:
+        """Send the results, deal with the failed records, and return those that have succeeded, in their order.
+
+        Each round takes the records of each key up to its first failure. The later ones follow in the next round if
+        that record has left for a retry or dead-letter topic. If it waits, they are added to `left`, too.
+        """
+        succeeded: list[BatchRecord] = []
+        unsettled: Sequence[BatchRecord] = call.records
+        while unsettled:
+            await self._send_results(call, unsettled)
+            current, later = self._cut_after_failures(unsettled)
+            succeeded += [record for record in current if record.error is None]
+            await self._settle_failures(call, current, left)
+            unsettled = []
+            for record in later:
+                if left.is_held_back(record._stored):
+                    left.add(record._stored)
+                else:
+                    unsettled.append(record)
+        return sorted(succeeded, key=lambda record: record._stored.offset)
+
+    def _cut_after_failures(self, records: Sequence[BatchRecord]) -> tuple[Sequence[BatchRecord], list[BatchRecord]]:
+        """Return the records of each key up to and including its first failed one, and all the others."""
+        if all(record.error is None for record in records):
+            return records, []
+        current = []
+        later = []
+        failed_keys: set[Key] = set()
+        for record in records:
+            key = self._choose_key(record._stored)
+            if key in failed_keys:
+                later.append(record)
+                continue
+            current.append(record)
+            if record.error is not None:
+                failed_keys.add(key)
+        return current, later
+
+    async def _settle_failures(self, call: EndedCall, records: Sequence[BatchRecord], left: LeftRecords) -> None:
+        """Let each failed one of these records wait, or send it away. No key has more than one, which is its last."""
+        is_void = call.is_void
+        judged = []
+        for record in records:
+            if record.error is None and is_void:
+                left.add(record._stored)
+            elif record.error is not None and left.has_earlier(record._stored) and self._would_wait(record):
+                left.add_failed(record._stored)  # it cannot wait in front of its key yet, so its failure does not count
+            else:
+                judged.append(record)
+        waits = await self._outages.judge_batch(self._handler, judged, call.began, shows_success=call.shows_success)
+        outage_offsets = {wait.record.offset for wait in waits}
+        failed = [record for record in judged if record.error is not None]
+        waits += await self._retry_or_give_up_all(
+            [record for record in failed if record._stored.offset not in outage_offsets]
+        )
+        for wait in waits:
+            left.add_wait(wait)
+
+    def _would_wait(self, record: BatchRecord) -> bool:
+        """Return whether a failed record has another attempt, for which it waits in its place."""
+        return bool(self._subscription.retry.keep_order) and self._failed_attempts.has_next_attempt(_describe(record))
+
+    async def _retry_or_give_up_all(self, records: Sequence[BatchRecord]) -> list[Failure]:
+        """Give each failed record its next attempt, or make it a dead letter. Return how those must wait that stay."""
+        if not records:
+            return []
+        subscription = self._subscription
+        waits = []
+
+        async def retry(failed: FailedRecord) -> None:
+            with LogFields(describe_record, failed.record, subscription.topic.name, subscription.group):
+                if wait := await self._failed_attempts.retry_or_give_up(failed):
+                    waits.append(wait)
 
         await self._confirm_session()
-        pairs = zip(records, returned, strict=True)
-        await _send_concurrently(
-            send(record, value) for record, value in pairs if value is not None and record.error is None
-        )
+        # Error trackers report an exception object only once, so each further record gets a copy of its error.
+        first, *others = map(_describe, records)
+        others = [failed._replace(error=_copy_error(failed.error)) for failed in others]
+        await _send_concurrently(map(retry, [first, *others]))
+        return waits
+
+    def _keep_successes(self, call: EndedCall, records: Sequence[BatchRecord], left: LeftRecords) -> None:
+        """Count the records of a call that have not failed. With `exactly_once`, give their results to the buffer.
+
+        If the call is void, they run again instead.
+        """
+        if not records or call.error is not None:
+            return
+        if call.is_void:
+            for record in records:
+                left.add(record._stored)
+            left.keep_together([record._stored for record in records])
+            return
+        if call.results is not None:
+            stored_records = [record._stored for record in records]
+            source = Source(stored_records, partial(self._fail_rejected, call.results))
+            call.results.move_to_buffer(records, source)
+        function = self._functions.names[self._handler]
+        self._counts.handled += len(records)
+        self._problems.success_counts[function] += len(records)
+        if self._problems.has_any:  # take their earlier failures off the list of problems
+            for record in records:
+                origin = find_earlier_attempts(record._stored, self._subscription.topic.name)
+                self._problems.forget(function, (origin.partition, origin.offset))
+
+    # --- results -------------------------------------------------------------------------------------------------
+
+    async def _send_results(self, call: EndedCall, records: Sequence[BatchRecord]) -> None:
+        """Send what the handler has returned for these records to the topic `to`, each result with its record's key.
+
+        A result that is rejected fails its record. The results of a key are sent only up to its first failed record.
+        They travel together, but each begins only when the producer has accepted the one before it.
+        """
+        topic = self._subscription.options["to"]
+        if topic is None or not call.returned:
+            return
+        failed_keys: set[Key] = set()
+        last_accepted: dict[Key, asyncio.Event] = {}
+
+        async def send(record: BatchRecord) -> None:
+            key = self._choose_key(record._stored)
+            previous = last_accepted.get(key)
+            accepted = asyncio.Event()
+            last_accepted[key] = accepted
+            if previous is not None:
+                await previous.wait()
+            if key not in failed_keys and record.error is None and record in call.returned:
+                await self._send_result(call, record, topic, accepted)
+            if record.error is not None:
+                failed_keys.add(key)
+            accepted.set()
+
+        await self._confirm_session()
+        await _send_concurrently(map(send, records))
+
+    async def _send_result(self, call: EndedCall, record: BatchRecord, topic: str, accepted: asyncio.Event) -> None:
+        """Send the result of a record, or fail the record. Set `accepted` when no later send can overtake it."""
+
+        def on_accepted() -> bool:
+            accepted.set()
+            return False  # the producer need not wait for more: the other results of the batch are there already
+
+        value = call.returned.pop(record)
+        try:
+            if call.results is None:
+                await self._sender.send(topic, value, key=record.key, on_accepted=on_accepted)
+            else:
+                await call.results.results_of(record).send(topic, value, key=record.key)
+        except Exception as error:
+            record._fail_after_call(error)
 
     async def _fail_rejected(self, results: BatchResults, rejected: RejectedRecords) -> None:
         """Fail records after their handler has returned, because the broker has rejected one of their `results`.
 
         The buffer of `exactly_once` calls this during a transaction.
         """
-        if failures := _collect_failures(results.withdraw(rejected), batch_error=None):
-            await self._retry_or_give_up_all(failures)
-
-    # --- failures ------------------------------------------------------------------------------------------------
-
-    def _becomes_dead_letter(self, failure: FailedRecord) -> bool:
-        """Return whether a failed record has no further attempt, and there is a dead-letter topic for it."""
-        return not self._failed_attempts.has_next_attempt(failure)
-
-    async def _retry_or_collect(self, failures: list[FailedRecord], dead_letters: list[FailedRecord]) -> None:
-        """Add the failed records that become dead letters to `dead_letters`, and retry the others."""
-        retries = []
-        for failure in failures:
-            if self._becomes_dead_letter(failure):
-                dead_letters.append(failure)
-            else:
-                retries.append(failure)
-        if retries:
-            await self._retry_or_give_up_all(retries)
-
-    async def _retry_or_give_up_all(self, failures: list[FailedRecord]) -> None:
-        """Send each failed record to its retry or dead-letter topic. Raises the error of one that has neither."""
-        subscription = self._subscription
-
-        async def retry(failure: FailedRecord) -> None:
-            with LogFields(describe_record, failure.record, subscription.topic.name, subscription.group):
-                await self._failed_attempts.retry_or_give_up(failure)
-
-        await self._confirm_session()
-        # Error trackers report an exception object only once, so each further record gets a copy of its error.
-        first, *others = failures
-        others = [failure._replace(error=_copy_error(failure.error)) for failure in others]
-        await _send_concurrently(map(retry, [first, *others]))
+        await self._retry_or_give_up_all(results.withdraw(rejected))
 
 
-def _collect_failures(records: Iterable[BatchRecord], batch_error: Exception | None) -> list[FailedRecord]:
-    """Return the records that have failed: with their own error, or else with that of the whole batch."""
-    failures = []
+def _describe(record: BatchRecord) -> FailedRecord:
+    """Return a record that has failed as `FailedAttempts` takes it."""
+    assert record.error is not None
+    return FailedRecord(record._stored, record.attempt, record.error)
+
+
+def _fail_all(records: Iterable[BatchRecord], error: Exception) -> None:
+    """Fail records with the exception of their call."""
     for record in records:
-        error = batch_error if record.error is None else record.error
-        if error is not None:
-            failures.append(FailedRecord(record._stored, record.attempt, error))
-    return failures
+        record._fail_after_call(error)
 
 
 def _copy_error(error: Exception) -> Exception:

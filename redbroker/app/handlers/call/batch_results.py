@@ -85,20 +85,20 @@ class BatchResults(Results):
         else:
             block_results.add_status(store_status)
 
-    def move_successes_to_buffer(self, source: Source) -> None:
-        """Give the transaction's buffer the sends of the records that have not failed, then those outside of `with`.
+    def move_to_buffer(self, done_records: Sequence[BatchRecord], source: Source) -> None:
+        """Give the transaction's buffer the sends of the records that are done, then those outside of `with`.
 
-        They are all filed under the last record, so they are stored when the offset after the batch is committed.
-        `source` is what fails the records later, if the broker rejects one of these sends.
+        They are all filed under the last of these records, and stored by the commit that covers them all. `source` is
+        what fails the records later, if the broker rejects one of these sends.
         """
-        buffered = self._buffer.results_of(self._batch[-1].record)
-        successful = [
-            results for record, results in self._results_by_record.items() if results and record.error is None
-        ]
-        for results in (*successful, self):
-            buffered.records += results.records
-            buffered.jobs += results.jobs
-            buffered.statuses += results.statuses
+        self._batch = done_records
+        buffered = self._buffer.results_of(done_records[-1]._stored)
+        buffered.first_offset = done_records[0]._stored.offset
+        for results in (*map(self._results_by_record.get, done_records), self):
+            if results is not None:
+                buffered.records += results.records
+                buffered.jobs += results.jobs
+                buffered.statuses += results.statuses
         buffered.keep_source(source)
 
     def withdraw(self, rejected: RejectedRecords) -> list[BatchRecord]:
@@ -113,7 +113,7 @@ class BatchResults(Results):
             errors = {record: errors.get(record, batch_error) for record in self._batch if record.error is None}
             withdrawn.append(self)  # this object has the sends outside of `with record:`
         for record, error in errors.items():
-            record._fail_by_result(error)
+            record._fail_after_call(error)
             withdrawn.append(self.results_of(record))
         self._remove_from_buffer(withdrawn)
         return list(errors)
@@ -131,7 +131,7 @@ class BatchResults(Results):
         withdrawn_ids: set[int] = set()
         for results in withdrawn:
             withdrawn_ids.update(map(id, results.records), map(id, results.jobs), map(id, results.statuses))
-        buffered = self._buffer.results_of(self._batch[-1].record)
+        buffered = self._buffer.results_of(self._batch[-1]._stored)
         buffered.records = [result for result in buffered.records if id(result) not in withdrawn_ids]
         buffered.jobs = [job for job in buffered.jobs if id(job) not in withdrawn_ids]
         buffered.statuses = [status for status in buffered.statuses if id(status) not in withdrawn_ids]

@@ -8,7 +8,7 @@ from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch, format
 from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.handlers.call.requested_records import RequestedRecords
 from redbroker.app.handlers.order.item import Key
-from redbroker.app.handlers.order.partition_work import Failure, NotDone
+from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.base.types import TopicPartition
 from redbroker.client.failure_headers import AT_FAULT_HEADER, find_earlier_attempts
@@ -81,43 +81,28 @@ class RecordOutages:
             return None
         return Failure(record, outcome, format_reason(error), attempts)
 
+    async def may_be_outage(self, error: Exception) -> bool:
+        """Return whether an outage may have caused the exception of a call with any number of records."""
+        return await self._watch.may_be_outage(error, self._retry, uses_database=self._uses_database)
+
     async def judge_batch(
-        self, handler: Handler, batch: Sequence[BatchRecord], call: Call, error: Exception | None, *, has_skipped: bool
-    ) -> NotDone | None:
-        """Return the records of a batch that must run again without using an attempt; None if there are none.
+        self, handler: Handler, batch: Sequence[BatchRecord], call: Call, *, shows_success: bool
+    ) -> list[Failure]:
+        """Return how those failed records of a batch must wait that an outage may have failed. A key has at most one.
 
-        For each key, the first record that an outage may have failed waits. Later failed ones of that key follow it.
-        Also report which records have succeeded, which may show that an outage is over.
-
-        call         when the call has begun. It is `EARLY_CALL` if no outage was suspected then
-        error        what the handler has raised, if it has
-        has_skipped  whether an inbox has skipped duplicates during the call, so that a success proves nothing
+        call           when the call has begun. It is `EARLY_CALL` if no outage was suspected then
+        shows_success  whether the records that have not failed may show that an outage is over
         """
-        has_failure = error is not None or any(record.error is not None for record in batch)
-        if call is EARLY_CALL and not has_failure:  # the usual case: there is nothing to judge or to prove
-            return None
-        # Any record may have caused the handler's error, so none is blamed for it: each must first fail alone.
-        is_alone = len(batch) == 1
-        must_repeat_all = False
-        if error is not None and not is_alone:
-            must_repeat_all = await self._watch.may_be_outage(error, self._retry, uses_database=self._uses_database)
-        waiting: dict[Key, Failure] = {}
-        repeated = []
+        waits: list[Failure] = []
         for record in batch:
-            stored = record._stored
-            key = self.choose_key(stored)
-            own_error = error if is_alone and record.error is None else record.error
-            if own_error is not None and key not in waiting:
-                if failure := await self.judge(handler, stored, call, own_error):
-                    waiting[key] = failure  # otherwise it uses an attempt, which the caller deals with
-            elif own_error is not None or must_repeat_all:  # its key waits, or an outage may have failed the batch
-                repeated.append(stored)
-            elif error is None and not has_skipped and key not in waiting:
+            if record.error is not None:
+                if wait := await self.judge(handler, record._stored, call, record.error):
+                    waits.append(wait)
+            elif shows_success:
                 # Handlers work in order, so this success came after the failures above. It counts as a later call,
                 # because only those show that the failed records are at fault themselves.
-                successful_call = self.begin_call(handler) if waiting else call
-                self.note_success(handler, stored, successful_call)
-        return NotDone(list(waiting.values()), repeated) if waiting or repeated else None
+                self.note_success(handler, record._stored, self.begin_call(handler) if waits else call)
+        return waits
 
     def _build_watch_key(self, record: ConsumerRecord) -> tuple[TopicPartition, Key]:
         """Return the partition and the key of a record, by which `OutageWatch` distinguishes records."""

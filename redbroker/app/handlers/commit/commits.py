@@ -83,7 +83,6 @@ class SubscriptionCommits:
     fast_recovery        whether a backlog of single records shares one commit, instead of being counted in one each
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
     batch                the most records in one call of the handler
-    ahead_records        how far handlers can be ahead of the committed offset without a note of done records
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
     """
 
@@ -99,7 +98,6 @@ class SubscriptionCommits:
         fast_recovery: bool = False,
         buffer: ResultBuffer | None = None,
         batch: int = 1,
-        ahead_records: int = 0,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
     ) -> None:
         self._consumer = consumer
@@ -113,7 +111,7 @@ class SubscriptionCommits:
         self._counts_deliveries = counts_deliveries
         self._fast_recovery = fast_recovery
         self._buffer = buffer
-        self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch) + ahead_records
+        self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
         self._restart_positions = {} if restart_positions is None else restart_positions
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
         self._commit_lock = asyncio.Lock()
@@ -432,7 +430,10 @@ class SubscriptionCommits:
                 changes[partition] = OffsetAndMetadata(position, self._add_notes(metadata, partition, position))
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
-            done_offset = max(owned.offset, offsets.get(partition, 0))
+            done_offset = offsets.get(partition, 0)
+            if self._buffer is not None:
+                done_offset = self._buffer.move_before_batches(partition, done_offset)
+            done_offset = max(owned.offset, done_offset)
             owned.advance_to(self._consumer.commits.apply_resets(partition, done_offset))
             metadata = ""
             if self._counts_deliveries:

@@ -36,10 +36,7 @@ DELIVERY_CHARACTERS = 100
 
 
 class DoneNotes:
-    """The notes of one subscription. It follows and keeps any note of an earlier owner.
-
-    writes  whether it makes notes of its own
-    """
+    """The notes of one subscription. It follows and keeps any note of an earlier owner."""
 
     def __init__(
         self,
@@ -48,15 +45,12 @@ class DoneNotes:
         journals: ClientDoneJournals,
         skipped_events: SkippedEvents,
         bookkeeping: Bookkeeping,
-        *,
-        writes: bool,
     ) -> None:
         self._group = group
         self._consumer = consumer
         self._journals = journals
         self._skipped_events = skipped_events
         self._bookkeeping = bookkeeping
-        self._writes = writes
         self._metadata_max = METADATA_MAX  # until the cluster rejects that
         self._partitions: dict[TopicPartition, PartitionNotes] = {}  # those of which a record has arrived
         self.catching_up: dict[TopicPartition, InheritedNote] = {}
@@ -255,7 +249,7 @@ class DoneNotes:
 
     def _may_write(self, partition: TopicPartition) -> bool:
         """Return whether this member may make notes of its own for a partition."""
-        return self._writes and not self._skipped_events.has_copies(partition)
+        return not self._skipped_events.has_copies(partition)
 
     def _measure_room(self, partition: TopicPartition) -> int:
         """Return how many characters of a commit's metadata are left for a note, besides deliveries and skips."""

@@ -88,24 +88,17 @@ class Backlog(Progress):
             del self.lines[key]
         self._list_line(key)
 
-    def take_batch(self, size: int, *, has_gaps: bool) -> list[Item]:
-        """Remove and return up to `size` of the oldest ready records, which start together.
-
-        Without `has_gaps`, the batch ends before it would pass an unfinished record that is not ready, so that one
-        commit can cover all of it.
-        """
-        if not self.lines:  # calls are serial and none has failed, so `ready` has all unstarted records, without gaps
+    def take_batch(self, size: int) -> list[Item]:
+        """Remove and return up to `size` of the oldest ready records, as long as they have the same `part`."""
+        if not self.lines:  # calls are serial and none has failed, so `ready` has all unstarted records
             batch = self.ready[:size]
             del self.ready[:size]
             return batch
         batch = []
-        first_index = bisect_left(self.unfinished, self.ready[0].offset)
-        while self.ready and len(batch) < size:
-            item = self.ready[0]
-            if not has_gaps and item.offset != self.unfinished[first_index + len(batch)]:
-                break
-            self.take(item)
-            batch.append(item)
+        part = self.ready[0].part
+        while self.ready and len(batch) < size and self.ready[0].part is part:
+            batch.append(self.ready[0])
+            self.take(self.ready[0])
         return batch
 
     def unlock(self, key: Key) -> None:
@@ -137,11 +130,19 @@ class Backlog(Progress):
         """Return a record whose call has ended, and which is not done, to its place in the queue (line) of its key."""
         self.is_after_failure = True
         self.has_ever_put_back = True
-        if not self.lines:  # the records are not sorted by key yet
-            self._sort_by_key()
+        self.sort_by_key()
         self._unlist_line(item.key)
         insort(self.lines.setdefault(item.key, []), item, key=by_offset)
         self._list_line(item.key)
+
+    def sort_by_key(self) -> None:
+        """Put the records into `lines`, so that one key can wait alone, unless they are there already."""
+        if self.lines:
+            return
+        items = self.ready
+        self.ready = []
+        for item in items:
+            self._add_to_line(item)
 
     def hold(self, key: Key) -> None:
         """Keep the records of a key that has failed from starting until `let_go`, and limit their memory.
@@ -177,13 +178,6 @@ class Backlog(Progress):
             item.wait_in_log()
 
     # --- inside --------------------------------------------------------------------------------------------------
-
-    def _sort_by_key(self) -> None:
-        """Put the records into `lines`, so that one key can wait alone. So far, they are all in `ready`."""
-        items = self.ready
-        self.ready = []
-        for item in items:
-            self._add_to_line(item)
 
     def _add_to_line(self, item: Item) -> None:
         """Append a record to the queue (line) of its key. It is ready if nothing of that key is before it."""

@@ -310,11 +310,12 @@ class Executor:
         call.timed_from_s = self._now_s()
         self._running[task] = call
 
-    def restart_call_timer(self) -> None:
-        """Let `oldest_s` count the current task from now on. It keeps its position in `list_running`."""
+    def note_batch_call(self, *, has_raised: bool) -> None:
+        """Note whether the batch handler of the current task has raised or returned. It decides how later ones run."""
         task = asyncio.current_task()
         assert task is not None
-        self._running[task].timed_from_s = self._now_s()
+        call = self._running[task]
+        call.work.note_batch_call(call.items, has_raised=has_raised)
 
     def limit_reading(self, partitions: Collection[TopicPartition]) -> None:
         """Pause the reading of exactly these partitions, by letting them count as full whatever they contain."""

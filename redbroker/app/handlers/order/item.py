@@ -31,6 +31,8 @@ class Item:
     """Whether it has had to wait because of a failure, so that the limit on memory has been applied to it."""
     counted_bytes: int = 0
     """How much it counts for that limit."""
+    part: object = None
+    """After its batch has failed, what it shares with the other records of its next call: see `call/batch_parts.py`."""
 
     def wait_in_memory(self) -> None:
         """Keep the whole record while it waits, and set `counted_bytes` to about the memory that this takes."""

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch
 from redbroker.app.handlers.order.backlog import Backlog
 from redbroker.app.handlers.order.item import Item, Key
+from redbroker.app.handlers.order.waiting_batches import WaitingBatches
 from redbroker.app.handlers.order.waiting_keys import WaitingKeys
 from redbroker.app.handlers.order.waiting_partition import WaitingPartition
 from redbroker.app.handlers.order.waits import FindFunction, Streak, Wait, find_cause
@@ -31,12 +32,20 @@ class NotDone(BaseException):
     """Ends a call that leaves records to do: those of `failures`, and `others`, which need not wait.
 
     Like a cancellation, it is no `Exception`: spans do not report it, and the delivery of a record does not count.
+
+    parts  after a batch has failed: the records of each of these run together, and with no others
     """
 
-    def __init__(self, failures: Sequence[Failure], others: Sequence[ConsumerRecord] = ()) -> None:
+    def __init__(
+        self,
+        failures: Sequence[Failure],
+        others: Sequence[ConsumerRecord] = (),
+        parts: Sequence[Sequence[ConsumerRecord]] = (),
+    ) -> None:
         super().__init__()
         self.failures = failures
         self.others = list(others)
+        self.parts = parts
 
     @property
     def offsets(self) -> set[int]:
@@ -58,7 +67,6 @@ class Limits(NamedTuple):
     in_flight_max     records at which a partition is full, without those of waiting keys
     batch             the most records in a call
     batch_wait_ms     how long the oldest record waits for a full batch
-    batch_has_gaps    whether records that wait may lie between those of a batch, so that a commit can end within it
     keeps_order       whether a call that was released can still fail, so that its key must wait for its end
     """
 
@@ -67,7 +75,6 @@ class Limits(NamedTuple):
     in_flight_max: int
     batch: int = 1
     batch_wait_ms: int = 0
-    batch_has_gaps: bool = True
     keeps_order: bool = False
 
 
@@ -112,9 +119,12 @@ class PartitionWork:
         self.backlog = Backlog(first_offset, is_parallel=limits.parallel > 1)
         self.waiting: WaitingKeys | WaitingPartition
         """Chooses the next record instead of the backlog, from a failure until all records are done."""
-        self.waiting = WaitingKeys(self.backlog, shared_streak, limits.parallel, find_function)
+        if limits.batch > 1:
+            self.waiting = WaitingBatches(self.backlog, shared_streak, find_function, limits.batch)
+        else:
+            self.waiting = WaitingKeys(self.backlog, shared_streak, limits.parallel, find_function)
         self._phase: Phase = "running"
-        self._batch_size = limits.batch  # it falls to 1 after a failure, and doubles with each call
+        self._batch_size = limits.batch  # it falls to 1 in an outage, and doubles with each call
         self._slot_count = limits.parallel  # how many calls may run now: 1 while a record runs alone
         self._used_slots = 0
         self._storing_keys: set[Key] = set()  # of the calls that have no slot any more, and only store their results
@@ -194,11 +204,11 @@ class PartitionWork:
 
         A record that an earlier member may have died of runs alone, so that another death can be blamed on it.
         """
-        if self._batch_size == 1 or self._is_unbatched(first):
+        if self._limits.batch == 1:
             self.backlog.take(first)
             items = [first]
         else:
-            items = self.backlog.take_batch(self._batch_size, has_gaps=self._limits.batch_has_gaps)
+            items = self._take_batch(first)
         if self.backlog.is_after_failure:
             for item in items:
                 self.waiting.note_start(item)
@@ -207,6 +217,11 @@ class PartitionWork:
         self._started_end = max(self._started_end, first.offset + 1)
         return items
 
+    def note_batch_call(self, items: list[Item], *, has_raised: bool) -> None:
+        """Note whether a batch handler has raised or returned, in the running call of these records."""
+        if isinstance(self.waiting, WaitingBatches):
+            self.waiting.note_call(items[0], has_raised=has_raised)
+
     def end_call(self, items: list[Item], began_s: float, not_done: NotDone | None = None) -> list[Item]:
         """Free the slot of a call, put back its records that are `not_done`, and return the others.
 
@@ -214,7 +229,7 @@ class PartitionWork:
         A key is held while it waits after a failure. Of the other keys, the outage watch forgets earlier failures.
         """
         self.free_slot(items)
-        if self._batch_size < self._limits.batch:  # a failure has cut it to 1
+        if self._batch_size < self._limits.batch:  # an outage has cut it to 1
             self._batch_size = min(2 * self._batch_size, self._limits.batch)
         if not_done is None and not (self._watch.failed_keys or self.backlog.is_after_failure):  # nothing waits
             if self._shared_streak.count:  # a success ends the failures in a row of all partitions
@@ -240,7 +255,8 @@ class PartitionWork:
         else:
             self._used_slots -= 1
         if self.backlog.running_keys:  # the check saves a call for most records
-            self.backlog.unlock(key)
+            for item in items:
+                self.backlog.unlock(item.key)
 
     def free_slot_for_other_keys(self, item: Item) -> None:
         """Let calls with other keys start, while that of this record stores its result. Call `end_call` later."""
@@ -280,8 +296,18 @@ class PartitionWork:
             return None
         return item
 
+    def _take_batch(self, first: Item) -> list[Item]:
+        """Remove and return the records of a batch handler's next call, which includes the result of `choose`."""
+        if not self._is_unbatched(first):
+            return self.backlog.take_batch(self._batch_size)
+        assert isinstance(self.waiting, WaitingBatches)
+        items = self.waiting.list_retries(first, self._run_alone_end) or [first]
+        for item in items:
+            self.backlog.take(item)
+        return items
+
     def _is_unbatched(self, item: Item) -> bool:
-        """Return whether a record gets a call of its own: after a member's death, out of its order, or in an outage."""
+        """Return whether no ready records join a record: after a member's death, out of its order, or in an outage."""
         is_in_turn = self.backlog.ready[:1] == [item]
         return item.offset < self._run_alone_end or not is_in_turn or self.waiting.seeks_good_record
 
@@ -290,7 +316,7 @@ class PartitionWork:
 
         It need not without `batch_wait`, with enough records, if it comes again after a failure, or if it runs alone.
         """
-        was_started = item.offset < self._started_end
+        was_started = item.offset < self._started_end or item.part is not None
         if item.arrived_s is None or self.unheld_count >= self._batch_size or was_started or self._is_unbatched(item):
             return 0
         return round(item.arrived_s * 1000) + self._limits.batch_wait_ms
@@ -313,7 +339,10 @@ class PartitionWork:
             self.waiting = self._choose_waiting(left_items[0], is_outage=is_outage)
         for item in left_items:
             self.backlog.put_back(item)
-            self._batch_size = 1  # so that a record which is at fault soon fails alone
+        if left_items and is_outage and not not_done.parts:
+            self._batch_size = 1  # only a record that is alone can show whether it is at fault
+        if isinstance(self.waiting, WaitingBatches):
+            self.waiting.note_left(left_items, not_done.parts, failures.keys())
         for item in done_items:
             self.waiting.note_done(item, is_at_fault=self._watch.is_at_fault((self.partition, item.key)))
         for item in left_items:

@@ -245,7 +245,11 @@ class WaitingKeys:
             wait = self.waits.get(backoff.key)
             is_current = wait is not None and (wait.due_ms, wait.offset) == (backoff.due_ms, backoff.offset)
             if is_current and backoff.key not in self._backlog.running_keys:
-                self._due_keys[backoff.key] = None
+                self._end_backoff(backoff.key)
+
+    def _end_backoff(self, key: Key) -> None:
+        """Let the failed record of a key run again."""
+        self._due_keys[key] = None
 
     def _stop_waiting(self, key: Key) -> None:
         """Forget what a key has waited for, and that it was to run again. It stays held, and keeps its `Wait`."""
@@ -359,12 +363,16 @@ class WaitingKeys:
         self.probe(self._suspects.least_recently_tried)
         if not self._shared_streak.count:  # calls succeed, so the newest failed key may only have met a short outage
             self.probe(self._suspects.newest)
+        if self.seeks_good_record and self._backlog.ready:
+            self._probe_ready()
+
+    def _probe_ready(self) -> None:
+        """Try the oldest, the newest and some others of the ready records. There must be one."""
         ready = self._backlog.ready
-        if self.seeks_good_record and ready:
-            self.probe(ready[0].key)
-            self.probe(ready[-1].key)
-            for _ in range(SAMPLES_PER_ROUND):
-                self.probe(ready[self._sampler.draw_index(len(ready))].key)
+        self.probe(ready[0].key)
+        self.probe(ready[-1].key)
+        for _ in range(SAMPLES_PER_ROUND):
+            self.probe(ready[self._sampler.draw_index(len(ready))].key)
 
     def _probe_oldest(self) -> None:
         """Try the oldest failed key first, so that the partition stays in order if the outage has just ended.

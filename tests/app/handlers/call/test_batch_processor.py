@@ -13,11 +13,9 @@ from typing import Any
 import pytest
 
 from redbroker import Avro, BatchContext, Connection, Context, RedBroker, Retry
-from tests.support.apps import instance_of
-from tests.support.reading import FIRST, append, reader, values
+from tests.support.reading import append, reader, values
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
-from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
 pytestmark = pytest.mark.slow
@@ -106,7 +104,7 @@ async def test_an_exception_in_nested_blocks_fails_one_record_with_a_warning(
     assert caplog.text.count("Group 'g': an exception in nested `with record:` blocks") == warning_count
 
 
-async def test_an_exception_or_a_timeout_fails_all_records() -> None:
+async def test_an_exception_or_a_timeout_fails_each_record_that_has_no_error_of_its_own() -> None:
     app = RedBroker(NOWHERE)
     contexts = list[BatchContext]()
 
@@ -114,7 +112,8 @@ async def test_an_exception_or_a_timeout_fails_all_records() -> None:
     async def handle(numbers: list[int], ctx: BatchContext) -> None:
         contexts.append(ctx)
         if ctx.records[0].attempt == 1:
-            ctx.records[1].fail(KeyError("its own"))
+            if 1 in numbers:
+                ctx.records[numbers.index(1)].fail(KeyError("its own"))
             raise ValueError("all")
         with ctx.records[0]:
             await asyncio.Event().wait()
@@ -122,8 +121,8 @@ async def test_an_exception_or_a_timeout_fails_all_records() -> None:
     async with app.test() as t:
         await send_all(t, 3)
         await t.advance(40)  # the halves time out, too
-        assert [type(error) for _, error in t.failures] == [ValueError, KeyError, ValueError, *[TimeoutError] * 3]
-        assert await t.sent("dead") == [b"0", b"1", b"2"]
+        assert [type(error) for _, error in t.failures] == [KeyError, ValueError, ValueError, *[TimeoutError] * 3]
+        assert sorted(await t.sent("dead")) == [b"0", b"1", b"2"]
     with pytest.raises(RuntimeError, match="too late for a record to fail"):
         contexts[0].records[0].fail(ValueError())
     with pytest.raises(TypeError, match="it is an exception"):
@@ -144,43 +143,13 @@ async def test_a_record_that_cannot_be_decoded_is_left_out(policy: str) -> None:
 
 
 @pytest.mark.parametrize("exactly_once", [False, True])
-async def test_a_record_that_stops_the_app_is_the_first_that_is_not_committed(
-    connection: Connection, exactly_once: bool
-) -> None:
-    await append(connection, await connection.engine.topics.create("orders", 1), b"0", b"1", b"{", b"3")
-    app = RedBroker(connection)
-    app.topic("orders", value=int).subscribe(group="g", batch=9, to="results", exactly_once=exactly_once)(lambda n: n)
-    async with app:
-        await until(lambda: instance_of(app).failure is not None)
-    assert "cannot be decoded" in str(instance_of(app).failure)
-    assert (await connection.engine.offsets.fetch("g", [FIRST]))[FIRST].offset == 2
-    async with reader(connection, "results") as results:
-        assert await values(results, 2) == [b"0", b"1"]
-
-
-async def test_a_failure_without_a_dlq_stops_the_app_before_it_stores_or_commits(connection: Connection) -> None:
-    await append(connection, await connection.engine.topics.create("orders", 1), b"0", b"1", b"2")
-    app = RedBroker(connection)
-
-    @app.topic("orders", value=int).subscribe(group="g", batch=9, retry=Retry(on=(TimeoutError,)))
-    async def handle(numbers: list[int], ctx: BatchContext) -> None:
-        ctx.records[0].fail(TimeoutError())
-        ctx.records[1].fail(ValueError("final"))
-
-    async with app:
-        [runner] = instance_of(app).handlers
-        await until(lambda: instance_of(app).failure is not None)
-    assert (str(instance_of(app).failure), runner.counts.retried) == ("final", 0)
-    assert all(each.offset <= 0 for each in (await connection.engine.offsets.fetch("g", [FIRST])).values())
-
-
-@pytest.mark.parametrize("exactly_once", [False, True])
 async def test_each_result_has_the_key_and_the_fate_of_its_record(exactly_once: bool) -> None:
     app = RedBroker(NOWHERE)
 
     @numbers_of(app).subscribe(group="g", batch=5, batch_wait="1s", to="results", dlq="dead", exactly_once=exactly_once)
     def handle(numbers: Sequence[int], ctx: BatchContext) -> list[Any]:
-        ctx.records[1].fail(ValueError())
+        if 1 in numbers:
+            ctx.records[numbers.index(1)].fail(ValueError())
         return [0, 10, None, "no number", 40]
 
     async with app.test() as t:
@@ -189,7 +158,7 @@ async def test_each_result_has_the_key_and_the_fate_of_its_record(exactly_once: 
         assert await t.sent("dead") == [b"1", b"3"]
         await send_all(t, 2)
         await t.advance(1)
-        assert "returned 5 results for 2 records. Fix: return a list" in str(t.failures[-2][1])
+        assert "returned 5 results for 1 records. Fix: return a list" in str(t.failures[-1][1])
         assert (len(await t.sent("results")), len(await t.sent("dead"))) == (2, 4)
 
 

@@ -344,7 +344,7 @@ async def test_the_mark_of_a_batch_is_stored_only_while_it_runs(
         ("3:1", {}, 3, 3),
         ("open 3:1 20:0", {}, 20, 999),
         ("open 20:0", {"fast_recovery": True}, 20, 1_019),
-        ("open", {"batch": 50, "ahead_records": 7}, -1, 5_006),
+        ("open", {"batch": 50}, -1, 4_999),
         ("open 3:1", {"counts_deliveries": False}, -1, -1),
     ],
 )

@@ -217,8 +217,8 @@ async def test_after_a_restart_the_app_is_unhealthy_while_the_record_is_retried(
 async def test_at_a_limit_only_that_partition_waits_and_a_warning_says_so(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, what: str
 ) -> None:
-    if what != "records of the key":  # results only wait without notes, as those of batches do
-        monkeypatch.setattr("redbroker.app.handlers.runner._writes_notes", lambda _: False)
+    if what != "records of the key":  # results only wait without notes
+        monkeypatch.setattr("redbroker.app.handlers.commit.done_notes.DoneNotes._may_write", lambda *_: False)
     if what == "bytes of results":
         monkeypatch.setattr(read_limits, "RESULT_BYTES_MAX", 200_000)
     else:
