@@ -5,14 +5,13 @@
         assert await t.sent("invoices") == [Invoice(1)]
         await t.advance(30)                                # also runs the retries of these 30 seconds
 
-The clock moves only with `advance`. `t.failures` contains the exceptions of handlers. Methods raise what stops the app.
+The clock moves only with `advance`. Methods raise what stops the app. A failure that the test has not looked at is
+raised at the end of the block.
 """
 
 import asyncio
 import contextlib
 import re
-import sys
-import traceback
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from datetime import datetime
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Self
 from redbroker.app.calls.noted_failures import NotedFailures
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.testing.blocking_test import BlockingAppTest
+from redbroker.app.testing.failure_check import check_end, check_repeats
 from redbroker.app.testing.running_clock import keep_loop_clock_running
 from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.app.wiring.connection import Connection
@@ -61,9 +61,6 @@ CHECKS_MIN = 25
 POLL_S = 0.002
 PARK_MS = 30 * 86_400_000
 """The clock stops whenever a parked job is due. No test needs that: its app knows the limit, and wakes the job."""
-PRINTED_FAILURES_MAX = 3
-PRINTED_FRAMES_MAX = 3
-PRINTED_CHARS_MAX = 2_000
 ALL_BYTES = 1 << 30
 JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times|set_times)$")
 
@@ -117,8 +114,9 @@ class MemoryConnection(Connection):
 class AppTest:
     """Runs an app in memory, and lets a test send records, move the clock, and look at the results.
 
-    It is the `t` of `async with app.test() as t`. `t.failures` lists each failed record with its exception. `clock`,
-    `engine` and `schema_registry` are those of the test. Everything else:
+    It is the `t` of `async with app.test() as t`. If a handler, job or stream fails, the end of the block raises its
+    exception, unless the test has read `t.failures` since, or the dead letter, or the error of the job or request.
+    `clock`, `engine` and `schema_registry` are those of the test. Everything else:
 
         app = RedBroker()
         lines = app.topic("lines", value=str, partitions=1)
@@ -189,30 +187,21 @@ class AppTest:
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._print_failures(error)
-        await self._stack.aclose()
+        __tracebackhide__ = True  # for pytest
+        await self._stop()
+        check_end(self._failures, error)
 
     def __enter__(self) -> BlockingAppTest:
         blocking = BlockingAppTest(self, self._runners, [host.declared.sender.calls for host in self._hosts])
         self._close_blocking_test = blocking._close
         return blocking
 
-    def __exit__(self, *exception_info: Any) -> None:
-        self._print_failures(exception_info[1] if exception_info else None)
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        __tracebackhide__ = True
         self._close_blocking_test()
-
-    def _print_failures(self, error: BaseException | None) -> None:
-        """If the test has raised `error`, print the last exceptions of handlers and jobs, which often explain it.
-
-        They are not added to `error` as notes, because `pytest.raises(match=…)` would compare those, too.
-        """
-        if error is None:
-            return
-        for record, failure in self.failures[-PRINTED_FAILURES_MAX:]:
-            lines = traceback.format_exception(failure, limit=-PRINTED_FRAMES_MAX, chain=False)
-            heading = f"A handler or job of {record.topic!r} has raised this (t.failures has {len(self.failures)}):"
-            details = "".join(lines)[:PRINTED_CHARS_MAX]
-            sys.stderr.write(f"{heading}\n{details}\n")
+        check_end(self._failures, error)
 
     async def send[K, V](
         self,
@@ -259,7 +248,8 @@ class AppTest:
         await t.advance("5m")
 
         What can run now finishes first. A handler that still runs after 1 s of real time does not hold the clock back.
-        Raises the error that has stopped the app, or TimeoutError if handlers still run 10 s after the last step.
+        Raises the error that has stopped the app, or TimeoutError if handlers still run 10 s after the last step. If a
+        record has failed 1,000 times and the test has not looked at that, raises its exception at once.
         """
         duration_ms = to_ms("seconds", seconds, max_ms=TIMEDELTA_MS_MAX)
         await self._wait_until(self._all_submitted)
@@ -290,6 +280,7 @@ class AppTest:
         records: list[ConsumerRecord] = []
         for partition in range(stored_topic.partitions):
             records += await self._read_partition(stored_topic, partition)
+        self._failures.see_dead_letters(records)
         if typed_topic is None:
             return records
         await typed_topic.load_schemas(records)
@@ -374,6 +365,10 @@ class AppTest:
         await host.start(instance)
         stack.push_async_callback(lambda: host.instance.stop())  # a fork may replace the instance until then
         self._defer_queues(instance)
+
+    async def _stop(self) -> None:
+        """Stop all apps, and reset what the test has changed in them."""
+        await self._stack.aclose()
 
     def _defer_queues(self, instance: Instance) -> None:
         """Let the runner of each queue begin only when the queue has a job. Call it before their tasks have begun."""
@@ -499,6 +494,7 @@ class AppTest:
 
         Return False if a record was appended during the check: it may be meant for a runner that was checked before.
         """
+        check_repeats(self._failures)
         await self.engine.movers.deliver_due()
         appended_before = self._server.appended_count
         return (

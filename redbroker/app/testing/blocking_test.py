@@ -21,7 +21,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from datetime import datetime
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
 
 from anyio.from_thread import start_blocking_portal
@@ -44,12 +43,11 @@ class AsyncTest(Protocol):
     """`AppTest`, which describes its methods."""
 
     clock: ManualClock
-    failures: list[tuple[ConsumerRecord, Exception]]
 
+    @property
+    def failures(self) -> list[tuple[ConsumerRecord, Exception]]: ...
     async def __aenter__(self) -> Any: ...
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
+    async def _stop(self) -> None: ...
     async def send(
         self, topic: Any, value: Any, *, key: Any, headers: Any, timestamp_ms: int | None, delay: Any, at: Any
     ) -> Sent: ...
@@ -67,7 +65,8 @@ class BlockingAppTest:
     """Runs an app in memory for a test without async. It is the `t` of `with app.test() as t`.
 
     Jobs run only during `send`, `settle` and `advance`, and at both ends of a `backlog`. Those of a queue also run
-    while code waits for a `request` of it. `t.failures` lists each failed record with its exception.
+    while code waits for a `request` of it. As with `AppTest`, a failure that the test has not looked at is raised at
+    the end of the block.
     """
 
     def __init__(self, test: AsyncTest, runners: Callable[[], Sequence[Runner]], app_loops: Sequence[AppLoop]) -> None:
@@ -77,7 +76,6 @@ class BlockingAppTest:
         self._test = test
         self._runners = runners
         self.clock = test.clock
-        self.failures = test.failures
         # The synchronous functions that wait for the test's thread. None only wakes it, because a call has ended.
         self._functions: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._context = contextvars.copy_context()
@@ -94,10 +92,15 @@ class BlockingAppTest:
             self._run_with_jobs(test.__aenter__)
             self._stack = stack.pop_all()
 
+    @property
+    def failures(self) -> list[tuple[ConsumerRecord, Exception]]:
+        """Each failed attempt so far, as its record and its exception. Once read, these do not fail the test."""
+        return self._test.failures
+
     def _close(self) -> None:
         """Stop the app. Jobs that wait do not run."""
         with self._stack:
-            self._run_in_app_loop(functools.partial(self._test.__aexit__, None, None, None), runs_functions=True)
+            self._run_in_app_loop(self._test._stop, runs_functions=True)
 
     def send[K, V](
         self,

@@ -372,6 +372,7 @@ class JobProcessor:
         if is_request(job.record):  # its caller must not wait
             self._outages.note_answer(job, callee.name)
         elif give_back := await self._excuse_for_outage(job, attempt, callee, call, error):
+            self._chain.note_failure(job.record, error)
             return give_back
         callee.stats.add(duration_s, failed=True)
         await self._handle_failure(job, attempt, callee.retry, error, duration_s)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from redbroker.app.calls.log_fields import get_current_fields
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import KafkaError
 from redbroker.client.serializers import JSON, describe_error
@@ -21,6 +22,7 @@ from redbroker.features.jobs.app.duplicates import parse_first_id
 from redbroker.features.jobs.app.job_results import JobError, decode_result, has_succeeded
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, report_poll, report_result_wait
 from redbroker.features.jobs.app.stores import get_queue_store
+from redbroker.features.jobs.app.testing import note_error_seen
 from redbroker.features.jobs.rules.expiry import EXPIRED_ERROR, EXPIRED_RESULT
 from redbroker.features.jobs.rules.records import GENERATED_ID, NO_OFFSET
 from redbroker.features.jobs.storage.origin import Origin, encode_no_result
@@ -42,6 +44,8 @@ WAIT_RUNS_NO_JOB = (
 )
 TEST_WAIT_SHARE = 0.9
 """Such a wait ends a little early, so that an equal time limit around it does not hide that advice."""
+STILL_CLOCK_S = 2.0
+"""If a test waits for a retry of a job, and does not move its clock for so long, no other task is about to do that."""
 REQUEST_TIMEOUT_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
 END_CHECK_S = 0.5
@@ -174,7 +178,9 @@ class SentJob[R = Any]:
             raise JobError(NO_SUCH_JOB)
         is_in_blocking_test = sender.calls.blocking_test is not None
         wait_s = timeout_s * TEST_WAIT_SHARE if is_in_blocking_test else timeout_s
-        stored_result = await sender.calls.run_async(partial(self._wait_for_result, wait_s))
+        is_test_waiting = sender.instance is not None and sender.instance.under_test and get_current_fields() is None
+        wait = self._wait_in_test if is_test_waiting else self._wait_for_result
+        stored_result = await sender.calls.run_async(partial(wait, wait_s))
         if stored_result is None:
             message = f"Job {self.id} of queue {self._queue} has no result after {round(timeout_s, 1):g} s."
             if is_in_blocking_test:
@@ -292,6 +298,25 @@ class SentJob[R = Any]:
             return job.state.value
         return await first._wait_for_own_result(max(0.0, end_s - now_s()))
 
+    async def _wait_in_test(self, timeout_s: float) -> bytes | None:
+        """Wait as `_wait_for_result` does, but raise TimeoutError soon if only the test's clock could end the wait."""
+        clock = self._get_sender().clock
+        while timeout_s > STILL_CLOCK_S:
+            began_ms = clock.now_ms()
+            stored_result = await self._wait_for_result(STILL_CLOCK_S)
+            if stored_result is not None:
+                return stored_result
+            timeout_s -= STILL_CLOCK_S
+            _, job = await self._load_first()
+            if job is None or job.state.is_running or job.state.value is not None:
+                continue
+            if job.state.error and clock.now_ms() == began_ms:
+                raise TimeoutError(
+                    f"Job {self.id} of queue {self._queue} has failed with {job.state.error}. In a test, its retry"
+                    " runs only when the clock moves. Fix: call t.advance(…) first."
+                )
+        return await self._wait_for_result(timeout_s)
+
     async def _wait_for_own_result(self, timeout_s: float) -> bytes | None:
         """Return the result that is stored under this id, or None after `timeout_s`. A calling job lends its slot."""
         lends_slot = ON_RESULT_WAIT.get() is not None and not await self._has_ended()
@@ -377,6 +402,8 @@ class SentJob[R = Any]:
         if job is None:
             return None
         status = await first._find_status(job)
+        if status.error is not None:
+            note_error_seen(self._get_sender(), first.id)
         if not status.has_ended:
             report_poll(status.queue, status.id)
         return status
@@ -447,7 +474,10 @@ class SentJob[R = Any]:
 
     def _decode_result(self, stored: bytes) -> Any:
         """Decode a stored result to the type that the function returns. Raises JobError if it is an error."""
-        return decode_function_result(self._get_sender(), self._queue, self._function, stored)
+        sender = self._get_sender()
+        if not has_succeeded(stored):
+            note_error_seen(sender, self.id)
+        return decode_function_result(sender, self._queue, self._function, stored)
 
 
 def decode_function_result(sender: Sender, queue_name: str, function: str, stored: bytes) -> Any:

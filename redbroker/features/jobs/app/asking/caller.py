@@ -30,6 +30,7 @@ from redbroker.features.jobs.app.plain import build_unsupported_error
 from redbroker.features.jobs.app.request_errors import RequestFailed, RequestTimeout
 from redbroker.features.jobs.app.result_waits import report_result_wait
 from redbroker.features.jobs.app.stores import get_queue_store, has_only_kafka_apis
+from redbroker.features.jobs.app.testing import note_error_seen
 from redbroker.features.jobs.rules.expiry import EXPIRED_RESULT
 from redbroker.features.jobs.rules.records import EXPIRES_HEADER, ID_HEADER, REQUEST_HEADER, RESULT_HEADER
 from redbroker.features.jobs.storage.repeated import call_with_retries
@@ -194,6 +195,7 @@ class Caller:
         try:
             reply = decode_result(stored, reply_type)
         except JobError as error:
+            note_error_seen(self._sender, request.id)
             raise RequestFailed(f"A request to queue {self._queue} has failed: {error}") from None
         except ValueError as error:
             problem = describe_error(error)

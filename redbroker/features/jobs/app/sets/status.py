@@ -9,6 +9,7 @@ from pydantic_core import from_json
 from redbroker.base.error_text import format_error
 from redbroker.features.jobs.app.job_results import JobError
 from redbroker.features.jobs.app.sent_job import decode_function_result
+from redbroker.features.jobs.app.testing import note_error_seen
 from redbroker.features.jobs.app.values.tagged_arguments import read_untyped_arguments
 from redbroker.wire.records import iter_records
 
@@ -96,6 +97,7 @@ def describe_member(sender: Sender, set_id: SetId, stored: SetMember) -> JobSetM
     typed_arguments = None
     with contextlib.suppress(Exception):  # a constructor may need what the member has deleted
         typed_arguments = None if queue is None else queue._decode_arguments(function, value)
+    job_id = set_id.compute_job_id(stored.token)
     result = None
     error = None
     if stored.result:
@@ -103,10 +105,11 @@ def describe_member(sender: Sender, set_id: SetId, stored: SetMember) -> JobSetM
             result = decode_function_result(sender, stored.queue, function, stored.result)
         except JobError as job_error:
             error = str(job_error)
+            note_error_seen(sender, job_id)
         except Exception as build_error:  # a constructor can raise anything
             error = f"The job has succeeded, but its result cannot be built: {format_error(build_error)}"
     return JobSetMember(
-        id=set_id.compute_job_id(stored.token),
+        id=job_id,
         queue=stored.queue,
         function=function,
         arguments=typed_arguments or _read_json_arguments(call.get("arguments", {})),
