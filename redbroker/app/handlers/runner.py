@@ -147,7 +147,11 @@ class SubscriptionRunner(Runner):
         self.executor: Executor = self._make_executor(sender)
         self._requested_records = RequestedRecords()
         self._record_outages = RecordOutages(
-            subscription, self.outages, self._requested_records, is_trial=self.executor.is_trial
+            subscription,
+            self.outages,
+            self._requested_records,
+            is_trial=self.executor.is_trial,
+            note_failure=self._chain.note_failure,
         )
         self._processor = self._make_processor(sender, instance)
 

@@ -18,7 +18,8 @@ from redbroker.client.types import ConsumerRecord
 class RecordOutages:
     """Decides which failed records of a subscription wait for an outage, and which ones use an attempt.
 
-    is_trial  returns whether a record runs before an earlier one that waits: see `order/waiting_partition.py`
+    is_trial      returns whether a record runs before an earlier one that waits: see `order/waiting_partition.py`
+    note_failure  gets each record that waits for an outage, with its error: see `Chain.note_failure`
     """
 
     def __init__(
@@ -27,9 +28,11 @@ class RecordOutages:
         watch: OutageWatch,
         requested_records: RequestedRecords,
         is_trial: Callable[[ConsumerRecord], bool],
+        note_failure: Callable[[ConsumerRecord, Exception], None],
     ) -> None:
         self._requested_records = requested_records
         self._is_trial = is_trial
+        self._note_failure = note_failure
         self._topic = subscription.topic.name
         self._retry = subscription.retry
         self._uses_database = subscription.options["inbox"] is not None
@@ -79,6 +82,7 @@ class RecordOutages:
             outcome = FailureOutcome.AWAY
         if outcome is FailureOutcome.COUNTS or self._requested_records.is_given_up(record):
             return None
+        self._note_failure(record, error)
         return Failure(record, outcome, format_reason(error), attempts)
 
     async def may_be_outage(self, error: Exception) -> bool:
