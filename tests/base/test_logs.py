@@ -118,6 +118,7 @@ async def test_the_sdk_escapes_texts_of_exceptions_and_headers(caplog: pytest.Lo
     async with app.test() as t:
         await t.send("words", EVIL, headers={"redbroker-attempt": b"1", "redbroker-origin": f"{EVIL}/0/0/0".encode()})
         await t.advance(5)
+        assert t.failures
     check_escaped(caplog, "is now a dead letter")
     assert ", in handle\n" in caplog.text  # the frames keep their lines
 

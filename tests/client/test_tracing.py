@@ -104,6 +104,7 @@ async def test_each_attempt_is_a_child_span_of_the_previous_one(exporter: InMemo
         with trace.get_tracer("test").start_as_current_span("buy"):
             await t.send("orders", "late")
         await t.advance(1)
+        assert t.failures
     first, bought, second = exporter.get_finished_spans()
     assert (parent_of(first), parent_of(second)) == (own_id(bought), own_id(first))
     assert (first.status.status_code, second.status.status_code) == (trace.StatusCode.ERROR, trace.StatusCode.UNSET)
@@ -194,6 +195,7 @@ async def test_without_opentelemetry_headers_stay_unchanged(
             assert await t.sent("invoices") == ["late None"]
             [order] = await t.records("orders")
             assert order.headers == [("traceparent", REMOTE)]
+            assert t.failures
     finally:
         tracing.load_opentelemetry.cache_clear()
     assert [span.name for span in exporter.get_finished_spans()] == ["buy"]
@@ -211,6 +213,7 @@ async def test_a_batch_has_one_span_with_a_link_to_each_trace(exporter: InMemory
         for headers in ({"traceparent": REMOTE}, {"traceparent": b"broken"}, {}):
             await t.send("orders", "tea", headers=headers)
         [sent] = await t.records("log")
+        assert t.failures
     [span] = exporter.get_finished_spans()
     assert (span.name, span.parent, span.status.description) == ("process orders", None, "no customer")
     assert (span.attributes or {})["messaging.batch.message_count"] == 3
@@ -237,6 +240,7 @@ async def test_without_a_provider_only_a_record_with_headers_costs_a_span(monkey
         await t.send("orders", "tea", headers={"baggage": b"tenant=7"})
         await t.advance(1)
         assert await t.sent("invoices") == ["tea None", "tea 7", "late None"]
+        assert t.failures
 
 
 async def test_without_a_provider_the_options_of_a_job_cost_no_span(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -406,6 +406,7 @@ def test_an_old_reader_treats_a_changed_event_as_the_page_says(event: dict[str, 
         assert len(t.records("mails.dlq")) == (0 if is_decoded else 1)
         t.advance("1m")
         assert not t.records("billing.dlq")
+        t.failures.clear()  # some cases fail on purpose
 
     if is_decoded:
         assert billed == mailed == [Placed(cents=1), later_order]

@@ -77,6 +77,7 @@ async def test_in_an_outage_a_record_holds_up_its_key() -> None:
         await t.send("orders", "bad", key="ann")
         await t.send("orders", "good", key="ann")
         await t.advance(20)
+        assert t.failures
     assert set(calls) == {"bad"}
 
 
@@ -94,6 +95,7 @@ async def test_in_an_outage_a_job_does_not_hold_up_its_key() -> None:
         await bill.send("bad")
         await bill.send("good")
         await t.advance(20)
+        assert t.failures
     assert done == ["good"]
 
 

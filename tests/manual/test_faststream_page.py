@@ -87,6 +87,7 @@ def test_a_charge_outlasts_an_outage_of_the_bank() -> None:
         bank["is_up"] = True
         t.advance(60)
         assert not t.records("payments.dlq")
+        assert t.failures
     assert bank["charges"] == 1
 
 

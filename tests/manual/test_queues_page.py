@@ -115,6 +115,7 @@ async def test_a_job_waits_for_an_outage_longer_than_its_attempts_would_last() -
         await t.advance(30)
         assert "the mail server" in names["app"].health()["queues"][0]["outage"]["reason"]
         assert not await t.records("tasks.dlq")
+        assert t.failures
 
 
 async def test_delayed_and_unique_jobs_and_a_result(capsys: pytest.CaptureFixture[str]) -> None:

@@ -144,6 +144,7 @@ async def test_an_event_of_a_failed_attempt_is_sent_only_without_a_transaction(
         await t.advance("59m")
         assert shop.handled == []
         await t.advance("2h")
+        assert t.failures
     attempts = [1, 2] if guarantee == "at least once" else [2]
     expected = [(f"context {attempt}", 3_599 + attempt) for attempt in attempts]
     expected += [(f"topic {attempt}", 7_200) for attempt in attempts]
@@ -165,6 +166,7 @@ async def test_a_batch_discards_the_event_of_a_failed_record() -> None:
             await t.send("orders", "bad")
             await t.send("orders", "good")
         await t.advance(10)
+        assert t.failures
     assert shop.handled == [("good", 5)]
 
 

@@ -29,6 +29,7 @@ async def test_a_context_has_attempt_origin_and_headers_and_sends() -> None:
         await t.advance(1)
         assert seen == [(1, "work", 5, "work", "a", "g"), (2, "work.g.retry-1", 5, "work", "a", "g")]
         assert [(each.key, each.value) for each in await t.records("undeclared")] == [(b"k", b'{"n":5}')] * 2
+        assert t.failures
 
 
 async def test_headers_copied_from_a_retry_do_not_change_the_origin() -> None:
@@ -49,6 +50,7 @@ async def test_headers_copied_from_a_retry_do_not_change_the_origin() -> None:
         await t.advance(1)
         [dead] = await t.records("dead")
         assert (dict(dead.headers)["redbroker-origin"] or b"").startswith(b"invoices/0/0/")
+        assert t.failures
 
 
 async def test_a_handler_can_be_called_with_a_context_of_a_test() -> None:

@@ -273,6 +273,7 @@ async def test_each_failed_record_of_a_batch_has_its_context(reports: Reports, f
     async with app.test() as t, t.backlog():
         for customer in CUSTOMERS:
             await t.send("orders", customer)
+        assert t.failures
     expected = ["all"] * 3 if fails_all else ["ann", "bob"]
     assert reports.users == expected
     assert [(line["customer"], line["tenant"]) for line in reports.lines] == [(name, "north") for name in expected]
@@ -292,6 +293,7 @@ async def test_on_failure_does_not_run_with_the_variables_of_hooks_that_have_end
     async with app.test() as t:
         await send("bob")
         await t.settle()
+        assert t.failures
     assert seen == [{}]
     assert reports.lines[-1] == {"step": "refund", "request": "none"}
 
@@ -309,6 +311,7 @@ async def test_a_log_filter_that_fails_on_a_variable_of_the_call_stops_nothing(r
         async with app.test() as t:
             await send("bob")
             await t.settle()
+            assert t.failures
     finally:
         logger.removeFilter(read_closed_session)
     assert reports.users == ["bob"]
@@ -326,6 +329,7 @@ async def test_a_part_of_a_split_batch_has_the_context_of_its_own_call(reports: 
     async with app.test() as t, t.backlog():
         for customer in CUSTOMERS:
             await t.send("orders", customer)
+        assert t.failures
     check_only_bob(reports, has_hook=False)
 
 

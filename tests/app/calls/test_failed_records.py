@@ -82,6 +82,7 @@ async def test_each_record_that_cannot_be_decoded_is_an_event(raised: list[str],
         for _ in range(2):
             await app.send_bytes("numbers", b"{")
         await t.settle()
+        assert t.failures
     assert raised == ["DeserializationError"] * 2
 
 
@@ -99,4 +100,5 @@ async def test_each_record_that_a_stream_loses_is_an_event(raised: list[str], op
     async with app.test() as t:
         for number in range(3):
             await t.send("numbers", number)
+        assert t.failures
     assert raised == ["KeyError"] * 3

@@ -75,6 +75,7 @@ async def test_lines_of_a_handler_and_of_its_retry_name_the_original_record(
         await t.send("orders", -1)
         await t.advance(2)
         log.info("outside")
+        assert t.failures
     assert written.lines() == [
         "orders/0/0 billing 1 order 1",
         "orders/0/1 billing 1 order -1",
@@ -104,6 +105,7 @@ async def test_jobs_that_run_at_once_have_their_own_fields(written: Written) -> 
         await mails.send("ann")
         await mails.send("bob")
         await t.advance(2)
+        assert t.failures
     assert sorted(written.lines()) == ["mails/0/0 mails 1 ann", "mails/0/1 mails 1 bob", "mails/0/1 mails 2 bob"]
 
 

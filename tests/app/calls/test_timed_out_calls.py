@@ -49,6 +49,7 @@ async def test_it_is_named_until_its_thread_ends(kind: str, has_hook: bool, capl
         [entry] = app.health()[kind][0]["timed_out_calls"]
         may_end.set()
         await until(lambda: not app.health()[kind][0]["timed_out_calls"])
+        assert t.failures
     assert (entry["function"], entry["still_running"]) == (convert.__qualname__, 1)
     assert "own_process=True" in entry["fix"]
     [warning] = [message for message in caplog.messages if "convert still runs" in message]
@@ -71,5 +72,6 @@ async def test_a_call_that_a_service_would_stop_is_not_named(
         await convert.send()
         await t.advance(5)
         may_end.set()
+        assert t.failures
     assert len(t.failures) == 1
     assert "still runs" not in caplog.text

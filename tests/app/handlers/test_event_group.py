@@ -118,6 +118,7 @@ def compare_with_model(form: str, events: list[tuple[str, Any]], taken: set[str]
             assert (calls, sorted(await t.sent("results")), dead, health["unhandled"]) == model(events, taken)
             metric = "redbroker_client_records_unhandled_total"
             assert registry.get_sample_value(metric, {"topic": "events", "group": "g"}) == health["unhandled"]
+            t.failures.clear()  # some cases fail on purpose
 
     asyncio.run(run())
 

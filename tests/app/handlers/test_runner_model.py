@@ -356,6 +356,7 @@ async def test_each_attempt_happens_at_its_time_in_app_test(seed: int, keep_orde
         dead = [json.loads(value)["number"] for value in await t.sent("dead")]
         check_effects(program, await t.sent("results"), dead, is_interrupted=False)
         [health] = app.health()["subscriptions"]
+        t.failures.clear()  # some cases fail on purpose
     check_attempts(program, is_interrupted=False)
     check_limits(program)
     check_order(program)

@@ -89,6 +89,7 @@ async def test_records_are_counted_by_result() -> None:
             "write_losses_total orders.billing.retry-1": 0,
         }
         assert await asyncio.to_thread(samples, registry) == samples(registry)
+        assert t.failures
 
 
 async def test_records_that_could_not_be_delivered_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,6 +151,7 @@ async def test_a_queue_has_the_metrics_of_a_subscription() -> None:
             "in_flight_records": 0,
             "lag_records": 0,
         }
+        assert t.failures
 
 
 async def test_a_deleted_topic_has_no_series() -> None:

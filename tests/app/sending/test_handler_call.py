@@ -137,6 +137,7 @@ async def test_a_plain_function_loses_nothing_that_it_sends(way: str) -> None:
         await t.advance(10)
         sent = await t.sent("invoices")
         assert sent == ["invoice"] * (1 if "not awaited" in way else 2)  # the first attempt fails before it would send
+        assert t.failures
 
 
 async def test_an_error_of_a_send_that_was_not_awaited_fails_the_handler() -> None:
@@ -260,6 +261,7 @@ async def test_jobs_join_the_transaction_also_those_for_later() -> None:
         await t.advance(3_600)
         assert [text for text, _ in ran][3:] == ["how was it?"]
         assert ran[3][1] - began >= 3_600_000
+        assert t.failures
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -351,6 +353,7 @@ async def test_a_thread_without_the_context_sends_at_once() -> None:
         await t.send("orders", "tea")
         assert await t.sent("log") == ["x"]
         assert sent[0].offset == 0
+        assert t.failures
 
 
 async def test_the_calls_are_coroutine_functions_for_frameworks() -> None:

@@ -51,6 +51,7 @@ async def test_only_the_results_of_successful_attempts_are_stored() -> None:
         assert sorted(await t.sent("log")) == [b"0 attempt 1", b"1 attempt 2", b"3 attempt 1"]
         [dead] = await t.records("dead")
         assert (dead.value, dict(dead.headers)["redbroker-attempt"]) == (b"2", b"3")
+        assert t.failures
 
 
 async def test_a_result_that_its_topic_rejects_is_a_failure_of_the_handler() -> None:

@@ -108,6 +108,7 @@ async def test_a_dead_letter_that_is_handled_or_resent_has_all_attempts_again() 
         await t.send("orders", Order(7), headers=dead.headers)
         await t.advance(10)
         assert await t.sent("invoices") == [Invoice(7)]
+        assert t.failures
 
 
 async def test_an_exception_that_is_not_retried_makes_a_dead_letter_at_once() -> None:
@@ -216,6 +217,7 @@ async def test_advance_by_years() -> None:
         await t.send("orders", Order(7))
         await t.advance(10)
         assert await t.sent("invoices") == [Invoice(7)]
+        assert t.failures
 
 
 async def test_send_rejects_a_value_of_another_type() -> None:
@@ -412,6 +414,7 @@ async def test_a_job_runs_if_the_clock_moves_during_a_read(monkeypatch: pytest.M
         await t.send("work", 1)
         await moved.wait()
         await t.settle()
+        assert t.failures
     assert calls.call_count == 2
 
 
@@ -428,6 +431,7 @@ async def test_a_machine_that_stalls_skips_no_retry(monkeypatch: pytest.MonkeyPa
     async with app.test() as t:
         await t.send("work", 1)
         await t.advance(10)
+        assert t.failures
     assert [each - times[0] for each in times] == [0, 1000, 3000]
 
 
@@ -489,6 +493,7 @@ async def test_a_backlog_raises_what_stops_the_app_and_survives_errors_of_its_bl
         with pytest.raises(Exception, match="ZeroDivisionError"):
             async with t.backlog():
                 await t.send("numbers", 0)
+        assert t.failures
 
 
 @pytest.mark.virtual_time

@@ -41,6 +41,7 @@ def test_a_test_without_async_runs_within_a_freeze(options: dict[str, bool]) -> 
         t.send("orders", 5)
         t.advance("1h")
         assert t.sent("totals") == [b"6"]
+        assert t.failures
     assert dates == [FROZEN]
 
 
@@ -54,6 +55,7 @@ def test_a_freeze_can_begin_move_and_end_within_a_test() -> None:
         t.send("orders", 7)
         t.advance("1h")
         assert sorted(t.sent("totals")) == [b"6", b"8"]
+        assert t.failures
     assert dates[0] == FROZEN + datetime.timedelta(days=1)
     assert len(dates) == 2
 
@@ -67,6 +69,7 @@ def test_an_async_test_runs_within_a_freeze_and_its_loop_gets_its_clock_back() -
         async with build_app(dates).test() as t:
             await t.send("orders", 5)
             await t.advance("1h")
+            assert t.failures
         assert loop.time() == frozen_s
 
     with freezegun.freeze_time(FROZEN):

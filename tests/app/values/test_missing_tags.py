@@ -100,6 +100,7 @@ async def test_a_wrong_literal_is_no_new_type(value_type: Any, fields: Any, dlq:
         await app.send_bytes("amounts", json.dumps(fields).encode())
         await t.settle()
         [health] = app.health()["subscriptions"]
+        t.failures.clear()  # some cases fail on purpose
     assert [name for name in ("handled", "dead", "unhandled") if health[name]] == [count]
 
 

@@ -53,6 +53,7 @@ async def test_handlers_results_and_retries_use_them() -> None:
         [dead] = await t.records("dead")
         assert dead.value == b"too long"
         assert b"The value of points" in dict(dead.headers)["redbroker-cause"]
+        assert t.failures
 
 
 async def test_blocking_sends_store_their_bytes(valkey: Server) -> None:

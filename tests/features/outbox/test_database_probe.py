@@ -328,6 +328,7 @@ async def test_an_event_that_the_inbox_skips_does_not_show_that_an_outage_is_ove
         await t.advance("20s")
         [health] = app.health()["subscriptions"]
         assert (health["inbox_skipped"], health["dead"], health["outage"]["seconds"]) == (20, 0, 20)
+        assert t.failures
 
 
 DJANGO_SERVICE = """

@@ -78,6 +78,7 @@ async def test_each_event_has_all_its_effects_once_or_none(database: Any, engine
             assert values == [f"{way} {number}" for way in ways if number in succeeding]
         assert len(await t.records("dead")) == len(failures) - len(succeeding) > 0
         [health] = app.health()["subscriptions"]
+        assert t.failures
     assert column(engine, INVOICES) == mailed == succeeding
     assert health["handled"] == health["inbox_skipped"] == len(succeeding)
     assert health["skipped"] == 0  # an alert reports these records as undecodable
@@ -176,6 +177,7 @@ async def test_a_failure_beside_running_sends_takes_them_back(database: Any) -> 
         await t.send("orders", b"")
         await t.advance(10)
         assert await t.sent(sent) == [0, 1, 2, 3, 4]
+        assert t.failures
 
 
 @pytest.mark.slow
@@ -211,6 +213,7 @@ async def test_a_commit_of_the_connection_is_refused(database: Any, engine: sa.E
         await t.send("orders", b"")
         await t.advance(10)
         assert await t.sent(sent) == column(engine, INVOICES) == [2]
+        assert t.failures
     [error] = errors
     assert "Fix: remove the commit" in error
 

@@ -62,6 +62,7 @@ async def test_retries_and_dead_letters_are_the_same_event(engine: sa.Engine, th
         assert ("outbox-id" in dict(letter.headers)) == through_outbox
         await t.send("orders", b"", headers=letter.headers)
         await t.send("orders", b"")
+        assert t.failures
     assert answers == {"single": [True, False, False, True], "batch": [True, False, True], "copies": [True] * 4}
 
 
@@ -87,6 +88,7 @@ async def test_a_job_is_new_until_its_transaction_commits(url: sa.URL, engine: s
         await t.advance(5)
         [record] = await t.records("work")
         await t.send("work", record.value, headers=record.headers)
+        assert t.failures
     await database.dispose()
     assert answers == [True, True, False]
 
@@ -336,6 +338,7 @@ async def test_a_failed_record_of_a_batch_is_retried_with_a_savepoint_and_report
         assert not count_warnings(caplog, "inbox")
         await asyncio.gather(*(orders.send(value) for value in "abc"))
         await t.advance(5)
+        assert t.failures
     assert sorted(handled) == (["a", "b", "c", "first"] if has_savepoint else ["a", "c", "first"])
     assert count_warnings(caplog, "inbox") == (0 if has_savepoint else 1)
     assert count_warnings(caplog, "skips orders.billing.retry-1:0:0") == (0 if has_savepoint else 1)
@@ -365,6 +368,7 @@ async def test_the_dead_letter_of_a_second_group_is_handled_or_reported(
     async with app.test() as t:
         await t.send("orders", "a")
         await t.advance(5)
+        assert t.failures
     warning_count = count_warnings(caplog, "its own dead-letter topic")
     assert (len(tickets), warning_count) == ((1, 1) if is_topic_shared else (2, 0))
 

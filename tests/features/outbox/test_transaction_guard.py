@@ -89,6 +89,7 @@ async def test_with_sqlalchemy(database: Any, engine: sa.Engine, driver: str, ca
         for steps in list_endings(driver):
             await t.send(orders, steps)
             await t.advance(10)
+        assert t.failures
     assert column(engine, INVOICES) == list_expected_invoices(driver)
     assert len(column(engine, "SELECT id FROM redbroker_inbox")) == len(list_endings(driver))
     errors = [record.message for record in caplog.records if record.levelname == "ERROR"]

@@ -146,6 +146,7 @@ async def test_each_call_gets_the_values_as_they_were_sent() -> None:
         async with app.test() as t:
             for amount in (1, 0, 2):
                 await t.send("prices", {"amount": amount})
+            assert t.failures
         assert database.execute("SELECT cents FROM prices").fetchall() == [(100,), (200,)]
 
 

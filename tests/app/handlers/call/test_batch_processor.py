@@ -140,6 +140,7 @@ async def test_a_record_that_cannot_be_decoded_is_left_out(policy: str) -> None:
         await t.settle()
         assert calls == [[1, None, 2]]
         assert len(await t.sent("dead")) + app.health()["subscriptions"][0]["skipped"] == 5
+        assert t.failures
 
 
 @pytest.mark.parametrize("exactly_once", [False, True])

@@ -493,6 +493,7 @@ async def test_app_test_settles_during_an_outage_and_continues_when_its_clock_mo
         await t.advance("30s")
         assert shop.dead == [3]
         assert set(shop.charged) == set(range(60)) - {3}
+        assert t.failures
 
 
 @each_kind

@@ -103,6 +103,7 @@ async def test_exactly_once_stores_the_results_of_other_keys_while_one_waits_for
         history.broken = ()
         await t.advance("10s")
         assert await t.sent("receipts") == [1, 0]
+        assert t.failures
 
 
 def draw_keys(count: int) -> list[str]:

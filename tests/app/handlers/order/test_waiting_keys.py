@@ -104,6 +104,7 @@ async def test_without_a_dlq_the_last_failure_stops_the_app_before_the_next_reco
             await t.send("orders", "bad", key="ann")
             await t.send("orders", "second", key="ann")
             await t.advance(30)
+            assert t.failures
     assert bank.calls == [("bad", 1), ("bad", 2), ("bad", 3)]
 
 
@@ -328,6 +329,7 @@ async def test_a_backoff_may_begin_before_its_task_is_returned() -> None:
             await t.advance(10)
         finally:
             loop.set_task_factory(earlier_factory)
+        assert t.failures
     assert len(early_starts) == 1
     assert bank.calls == [("bad", 1), ("bad", 2)]
 
@@ -340,6 +342,7 @@ async def test_a_key_that_waits_for_its_fix_is_reported_as_an_error_once(caplog:
         assert history.failure_count > 30
         history.broken = ()
         await t.advance("10s")
+        assert t.failures
     assert history.done == [2, 0, 1]
     [error] = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
     assert error.startswith("orders:0:0 has failed 5 times, and its key waits until it succeeds: ConnectionError")
@@ -375,3 +378,4 @@ async def test_a_record_that_cannot_be_decoded_waits_for_its_fix_by_default(unde
         await t.advance("1m")
         assert history.done == expected
         assert len(await t.records("dead")) == len(expected) - 1
+        assert t.failures

@@ -244,5 +244,6 @@ async def test_a_job_with_a_header_of_its_own_is_no_request(caplog: pytest.LogCa
         await t.advance("1m")
         assert await sent.result() == 50
         assert await prices.request("pear") == 50
+        assert t.failures
     assert seen_headers == [[("rb-request", b"7")], [("rb-request", b"7")], []]
     assert "reserved" not in caplog.text

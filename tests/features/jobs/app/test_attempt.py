@@ -247,6 +247,7 @@ async def test_a_record_with_a_copied_id_runs_but_leaves_the_status_alone(option
         status = await job.status()
         assert (status.state, status.result, status.error, sorted(seen)) == ("succeeded", 0.5, None, [0, 2, 4])
         assert results_seen <= {None, 0.5}
+        assert test.failures
 
 
 async def test_the_mark_of_a_cancelled_job_expires_long_after_its_time() -> None:

@@ -33,6 +33,7 @@ async def test_a_job_has_the_defaults_of_its_queue_and_the_options_of_its_sender
         assert (await sent.status()).state == "failed"
         assert await t.jobs(deliver) == [{"event": 1}, {"event": 4}]
         assert await t.jobs(deliver, queue="urgent") == [{"event": 2}, {"event": 3}]
+        assert t.failures
     urgent_runs = [(2, "urgent", "ann")] * 2 + [(3, "urgent", "ben")] * 2
     assert sorted(runs) == [(1, "usual.low", None), *urgent_runs, (4, "usual.low", None)]
 

@@ -78,6 +78,7 @@ async def test_it_gets_the_job_the_arguments_as_sent_and_the_last_error() -> Non
         await t.advance(10)
         [_, (which, _, arguments, _)] = calls
         assert (which, arguments) == ("default", None)
+        assert t.failures
 
 
 @pytest.mark.slow

@@ -91,6 +91,7 @@ async def test_a_follower_waits_for_the_last_attempt(dlq: bool) -> None:
         await index.update.options(unique="other").send("other key")
         await t.advance("15m")
         assert index.started == ["failing", "other key", "failing", "follower"]
+        assert t.failures
 
 
 async def test_a_follower_starts_at_once_when_its_predecessor_is_cancelled() -> None:
@@ -100,6 +101,7 @@ async def test_a_follower_starts_at_once_when_its_predecessor_is_cancelled() -> 
         assert await first.cancel()
         await t.settle()
         assert index.started == ["failing", "follower"]
+        assert t.failures
 
 
 @pytest.mark.parametrize("way", ["emptied", "moved"])
@@ -114,6 +116,7 @@ async def test_a_follower_starts_when_its_predecessor_has_vanished(way: str) -> 
             await t.engine.shares.of(topic, 0, "index").move(1)
         await t.advance(60)
         assert index.started == ["failing", "follower"]
+        assert t.failures
 
 
 @pytest.mark.parametrize("options", [{}, {"every": "1m", "skip_if_busy": True, "unique_until": "end"}])
@@ -128,6 +131,7 @@ async def test_the_job_after_a_cancelled_follower_waits_too(options: Any) -> Non
         await first.cancel()
         await t.settle()
         assert index.started == ["failing", "next"]
+        assert t.failures
 
 
 async def test_another_group_that_reads_the_topic_does_not_start_a_follower() -> None:
@@ -141,6 +145,7 @@ async def test_another_group_that_reads_the_topic_does_not_start_a_follower() ->
             assert not await t.engine.log.append_due(topic, 0, t.engine.shares.of(topic, 0, "audit").keys.held)
         await t.advance("15m")
         assert index.started == ["failing", "failing", "follower"]
+        assert t.failures
 
 
 async def test_a_job_that_sends_itself_needs_no_time_to_pass() -> None:
@@ -220,6 +225,7 @@ async def test_a_follower_waits_for_an_outage_and_a_rate() -> None:
             await t.advance(70)
         is_away = False
         await t.advance("5m")
+        assert t.failures
     assert started.index("follower") == len(started) - 1
 
 
@@ -237,6 +243,7 @@ async def test_a_duration_in_expires_counts_from_the_end_of_the_wait(case: str) 
         await t.advance("15m")
         status = await follower.status()
         assert status and status.state == ("succeeded" if case == "duration" else "expired")
+        assert t.failures
 
 
 @pytest.mark.virtual_time
@@ -280,6 +287,7 @@ async def test_a_job_with_an_expiry_without_leading_zeros_does_not_wait(monkeypa
         await t.settle()
         await index.update.options(expires="30s").send("follower")
         await t.advance("15m")
+        assert t.failures
     assert index.started == ["failing", "follower", "failing"]
 
 
@@ -294,6 +302,7 @@ async def test_a_follower_keeps_a_delay_of_its_own() -> None:
         assert index.started == ["failing"]
         await t.advance(20)
         assert index.started == ["failing", "follower"]
+        assert t.failures
 
 
 @pytest.mark.parametrize(

@@ -121,6 +121,7 @@ async def test_drawn_jobs_do_what_the_model_says(seed: int) -> None:
         endings = {job_id: plan.predict_status(110) for job_id, plan in plans.items()}
         assert app.health()["queues"][0]["expired"] == list(endings.values()).count(("expired", 0))
         assert len(await t.records("work.dlq")) == len(failures)
+        t.failures.clear()  # some cases fail on purpose
     assert sorted(failures) == sorted((id, count) for id, (state, count) in endings.items() if state == "failed")
     for job_id, plan in plans.items():
         assert runs[job_id] == [

@@ -149,6 +149,7 @@ async def test_without_dlq_the_last_failure_is_logged(caplog: pytest.LogCaptureF
         assert app.health()["queues"][0]["dead"] == 1
         await t.advance(3600)
         assert len(seen) == 1
+        assert t.failures
     [line] = [each.message for each in caplog.records if each.levelno == logging.ERROR]
     assert "failed for the last time. To keep such jobs, set dlq=True. The error: ValueError: no such mailbox" in line
 
@@ -352,6 +353,7 @@ async def test_a_unique_job_is_sent_once_until_it_is_finished() -> None:
         assert not (await emails.send(Email("eve"), unique="invoice")).is_new, "it waits for its retry"
         await t.advance(30)
         assert (await emails.send(Email("eve"), unique="invoice")).is_new, "it is a dead letter"
+        assert t.failures
 
 
 async def test_unique_jobs_stay_unique_if_the_topic_grows() -> None:
@@ -407,6 +409,7 @@ async def test_a_job_can_be_cancelled_unless_it_runs() -> None:
             await t.advance(30)
         assert seen == [("first", 1), ("third", 1), ("first", 2), ("first", 3)]
         assert len(await t.records("jobs.dlq")) == 1
+        assert t.failures
 
 
 async def test_the_id_of_a_job_is_the_same_for_sender_and_worker() -> None:

@@ -217,6 +217,7 @@ async def test_the_clock_of_an_async_test_raises_it() -> None:
     async with app.test() as t:
         await convert.send()
         await t.advance("4m")
+        assert t.failures
     assert events == ["cleaned up"]
     assert [type(error) for _, error in t.failures] == [SoftTimeout]
 
@@ -228,6 +229,7 @@ def test_the_clock_of_a_synchronous_test_raises_it() -> None:
     with app.test() as t:
         convert.blocking.send()
         t.advance("4m")
+        assert t.failures
     assert events == ["cleaned up"]
     assert "soft_timeout_s" in str(t.failures[0][1])
 

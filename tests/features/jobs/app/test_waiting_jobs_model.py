@@ -119,6 +119,7 @@ async def test_the_retry_of_a_job_leaves_the_key_to_its_successor(is_cancelled: 
         assert (await index.update.send()).id == second.id
         await t.advance(3600)
         assert index.started == [first.id] * (1 if is_cancelled else 2) + [second.id]
+        assert t.failures
 
 
 @pytest.mark.parametrize("options", [{"unique": None}, {"unique_until": "begin"}, {"every": "1h"}])

@@ -198,6 +198,7 @@ async def test_jobs_expire_while_they_wait_for_an_outage() -> None:
         is_away = False
         await t.advance(20)
         assert (sorted(done), count_expired(app)) == (list(range(0, 30, 2)), 15)
+        assert t.failures
 
 
 @pytest.mark.parametrize("expires", [0, -1, "5", True, datetime(2040, 1, 1), date(2040, 1, 1)])

@@ -194,6 +194,7 @@ async def test_the_clock_of_a_test_ends_the_limits_of_a_send() -> None:
         await sleeper.sleep.options(timeout_s="1m").send("test")
         await convert.options(soft_timeout_s="4m").send()
         await t.advance("4m")
+        assert t.failures
     assert sleeper.limits == [("test", 60)]
     assert {type(error) for _, error in t.failures} == {TimeoutError, SoftTimeout}
 

@@ -91,6 +91,7 @@ async def test_the_metrics_of_a_process_by_function() -> None:
         await t.advance(1)
         assert (sample("failures_total"), sample("seconds_count"), sample("seconds_sum")) == (2, 4, 41)
         assert [sample("seconds_bucket", le=each) for each in ("0.01", "1.0", "5.0", "30.0")] == [1, 2, 2, 4]
+        assert t.failures
 
 
 async def test_texts_are_bounded_and_end_with_their_group(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -38,6 +38,7 @@ async def test_each_job_is_sent_at_the_first_time_after_the_end_of_the_last(decl
         if declared_by == "send":
             await function.options(every="1m", unique="inbox", skip_if_busy=True).send()
         await t.advance(2400)
+        assert t.failures
     assert len(runs) > 5
     expected_times = [due_s + (busy_s // 60 + 1) * 60 for due_s, busy_s in runs]
     assert [due_s for due_s, _ in runs[1:]] == expected_times[:-1]

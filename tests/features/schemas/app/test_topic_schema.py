@@ -93,6 +93,7 @@ async def test_handlers_results_and_retries_use_the_schemas(schema: Any) -> None
             assert [(each.key, each.value) for each in await t.records("doubled")] == [(Order(9, 0), Order(1, 1000))]
             assert await t.sent("copies") == await t.sent("blocking") == [Order(1, 500)]
             assert {"orders-key", "orders-value", "doubled-value"} < set(t.schema_registry.get_subjects())
+            assert t.failures
 
 
 async def test_old_and_new_schemas_are_side_by_side_and_others_are_undecodable() -> None:

@@ -21,4 +21,5 @@ async def test_a_warning_comes_if_only_failed_records_keep_the_time_from_moving(
             await t.send("sales", value, key="k")
             await t.advance(pause_s)
         assert bool(await t.sent("totals")) != is_blocked
+        assert t.failures
     assert ("has got only records that fail" in caplog.text) == is_blocked

@@ -34,6 +34,7 @@ async def results_of(app: RedBroker, *records: tuple[int, Any]) -> list[Any]:
     async with app.test() as t:
         await asyncio.gather(*(app.send("numbers", value, key="k", headers=headers) for value, headers in records))
         await t.settle()
+        t.failures.clear()  # some cases fail on purpose
         return [list(each.headers) for each in await t.records("results")]
 
 

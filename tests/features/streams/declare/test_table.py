@@ -111,6 +111,7 @@ async def test_a_record_that_fails_does_not_hide_the_rest_of_a_change(monkeypatc
         await send_together(t, "orders", [(f"o{number}", f"c{number % 2}", 0) for number in range(80)])
         await send_together(t, "customers", [("c0", "Oslo", 1), ("c1", "Lima", 1), ("c2", {"no": "text"}, 1)])
         assert await rows(app, "cities") == {f"o{number}": ["OSLO", "LIMA"][number % 2] for number in range(80)}
+        assert t.failures
 
 
 async def test_tasks_do_not_wait_for_themselves() -> None:

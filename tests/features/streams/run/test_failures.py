@@ -37,6 +37,7 @@ async def test_a_failed_record_is_skipped_and_the_others_of_its_batch_are_not() 
     async with inverses(on_failure="skip").test() as t:
         await send_together(t, "in", [("a", 1, 1), ("a", 0, 2), ("b", 2, 3), ("a", 4, 4), ("a", 0, 5)])
         assert await results(t) == [("a", 1.0), ("b", 0.5), ("a", 1.25)]
+        assert t.failures
 
 
 async def test_a_failed_record_becomes_a_dead_letter_like_those_of_subscriptions() -> None:
@@ -62,6 +63,7 @@ async def test_by_default_the_app_stops_before_the_record() -> None:
         await until(lambda: instance_of(app).failure is raised.value)
         assert await results(t) == [("a", 1.0)]
         assert not app.health()["healthy"]
+        assert t.failures
 
 
 def add_inverses(numbers: Any) -> None:
@@ -139,6 +141,7 @@ async def test_wrong_values_and_timestamps(
         data = value if isinstance(value, bytes) else b"%d" % value
         await append(t, build_batch([Record(0, time_ms, b"a", data), Record(1, NOW_MS + HOUR_MS, b"a", b"1")]))
         assert await results(t) == [("a", 1.0)]
+        assert t.failures
     assert reason in caplog.text
 
 
@@ -167,6 +170,7 @@ async def test_an_output_that_its_topic_rejects_fails_the_record(app: RedBroker)
     async with app.test() as t:
         await send_together(t, "in", [("a", 3, 1), ("a", 30_000, 2), ("a", 19_000, 3)])
         assert [len(value) for value in await t.sent("out")] == [3, 19_000]
+        assert t.failures
 
 
 async def test_what_a_function_has_forwarded_before_it_fails_is_discarded(app: RedBroker) -> None:
@@ -180,6 +184,7 @@ async def test_what_a_function_has_forwarded_before_it_fails_is_discarded(app: R
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 1), ("a", 2, 2), ("a", 0, 3)])
         assert await t.sent("out") == [1, 3]
+        assert t.failures
 
 
 @pytest.mark.parametrize(

@@ -75,6 +75,7 @@ async def test_only_the_record_fails_for_which_a_function_does_something_odd(app
     async with app.test() as t:
         await send_together(t, "in", [("k", value, value) for value in (1, 2, 3, 4)])
         assert sorted(await t.sent("out")) == [b"1", b"3", b"4"]
+        assert t.failures
 
 
 @pytest.mark.parametrize(("step_ms", "is_endless"), [(-1, True), (0, True), (1, False)])

@@ -178,6 +178,7 @@ async def test_a_sub_job_that_can_start_only_later_gets_the_slot(cause: str) -> 
         began_s = t.clock.now_s()
         await asyncio.gather(*(report.send() for _ in range(3)))
         await t.advance(30)
+        t.failures.clear()  # some cases fail on purpose
     assert len(done) == 3
 
 
@@ -188,9 +189,10 @@ async def test_the_only_slot_is_not_lent(has_own_queue: bool, caplog: pytest.Log
     counts = Counter[str]()
     queue = app.queue("reports", concurrency=1)
     report = declare_reports(queue, app.queue("pages") if has_own_queue else queue, counts)
-    async with app.test():
+    async with app.test() as t:
         await report.send(1)
         await asyncio.sleep(65)
+        t.failures.clear()  # some cases fail on purpose
     assert counts["done"] == int(has_own_queue)
     assert (lent_slots.FIX in caplog.text) != has_own_queue
 
@@ -294,6 +296,7 @@ async def test_a_job_that_fails_while_all_wait_for_another_process_names_the_cau
     async with app.test(queues=["reports"]) as t:
         await report.send()
         await t.settle()
+        t.failures.clear()  # some cases fail on purpose
     assert ("no result from queue pages" in caplog.text) != is_caught
 
 

@@ -130,6 +130,7 @@ async def test_a_job_frees_its_key_until_its_retry() -> None:
         assert calls == [0, 1]
         await t.advance(10)
         assert calls == [0, 1, 0]
+        assert t.failures
 
 
 @pytest.mark.virtual_time

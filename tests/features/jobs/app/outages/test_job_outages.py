@@ -551,6 +551,7 @@ async def test_an_outage_passes_on_the_clock_of_a_test(kind: str, lock: str) -> 
         assert bank.charged == list(range(40))
         assert bank.attempts == {1}
         assert not await t.records("work.dlq")
+        assert t.failures
 
 
 async def test_a_schedule_goes_on_during_an_outage() -> None:
@@ -571,6 +572,7 @@ async def test_a_schedule_goes_on_during_an_outage() -> None:
         caught_up_count = attempts[1]
         assert caught_up_count > 10
         await t.advance(10)
+        assert t.failures
     assert attempts == {1: caught_up_count + 5}
 
 

@@ -152,6 +152,7 @@ async def test_a_retried_handler_finds_its_sets_and_another_record_does_not() ->
         await t.advance(120)
         assert (calls, scanner.runs) == ([1, 1], {1: 1, 2: 1})
         await t.send(uploads, 1)
+        assert t.failures
     assert (scanner.runs, len(scanner.finals)) == ({1: 2, 2: 2}, 4)
 
 

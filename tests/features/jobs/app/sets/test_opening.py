@@ -128,6 +128,7 @@ async def test_a_set_that_waits_for_a_final_job_can_be_cancelled() -> None:
         assert await job_set.cancel()
         await t.settle()
         assert [member.state async for member in job_set.members()] == ["cancelled"]
+        assert t.failures
 
 
 async def test_the_members_of_a_set_that_waits_have_a_status() -> None:
@@ -153,6 +154,7 @@ async def test_the_members_of_a_set_that_waits_have_a_status() -> None:
         assert await kept.result() == 0
         assert [member.state async for member in job_set.members()] == ["succeeded", "cancelled"]
         assert parts == [0]
+        assert t.failures
 
 
 async def test_an_empty_set_starts_in_a_test_when_the_last_final_job_is_cancelled() -> None:
@@ -167,6 +169,7 @@ async def test_an_empty_set_starts_in_a_test_when_the_last_final_job_is_cancelle
         async with asyncio.timeout(10):
             await t.settle()
         assert await has_started(second)
+        assert t.failures
 
 
 async def test_a_repeated_creator_leaves_a_finished_set_alone(valkey: Server) -> None:
@@ -224,6 +227,7 @@ async def test_the_next_set_waits_between_two_attempts() -> None:
         with pytest.raises(JobError):
             await first.final.result()
         assert await has_started(second)
+        assert t.failures
 
 
 @pytest.mark.parametrize("kind", ["async", "thread", "child"])

@@ -264,6 +264,7 @@ async def test_a_record_that_is_no_number_fails_alone(app: RedBroker) -> None:
             await t.send("numbers", number, key="k")
             await t.send("rows", number, key=str(number))
         assert await app.query("mean").get("k") == await app.query("table-mean").get("k") == 2.5
+        assert t.failures
 
 
 async def test_topics_joins_and_other_processes_get_plain_results(valkey: Server) -> None:

@@ -17,3 +17,4 @@ async def test_groups_stay_right_after_a_change_of_an_aggregate_was_left_out(app
         await t.send("users", "Rome", key="2")
         await t.send("users", "Rome", key="3")
         assert {both: count async for both, count in app.query("n").items() if count} == {"Bob 2": 1}
+        assert t.failures

@@ -119,6 +119,7 @@ async def test_in_a_replay_it_does_not_hold_back_its_topic(app: RedBroker, in_va
         )
         await t.settle()
         assert sorted(map(int, await t.sent("out"))) == [0] * (ahead_min < 60) + [*range(12)]
+        t.failures.clear()  # some cases fail on purpose
 
 
 async def test_a_replay_finds_it_also_in_a_batch_that_is_divided() -> None:
@@ -129,6 +130,7 @@ async def test_a_replay_finds_it_also_in_a_batch_that_is_divided() -> None:
         await t.advance("1d")
         await send_together(t, "payments", [*records, ("k", {"card": "end"}, MS + 300 * MINUTE)])
         assert sorted(await t.sent("counts")) == [b"1", b"13"]
+        assert t.failures
 
 
 @pytest.mark.parametrize(("partitions", "ahead_min"), [(1, 59), (4, 9)])

@@ -71,6 +71,7 @@ async def test_a_record_that_a_join_keeps_is_sent_again_only_by_name(app: RedBro
         assert "could come twice" in reason
         await resent(app, t, Selection(frozenset({(0, 0)}), again=True, corrected=b"5"))
         assert await t.sent("out") == [b"4"]
+        assert t.failures
 
 
 async def test_a_row_that_is_sent_again_counts_once(app: RedBroker) -> None:
@@ -85,6 +86,7 @@ async def test_a_row_that_is_sent_again_counts_once(app: RedBroker) -> None:
         wrong.clear()
         await resent(app, t)
         assert await t.sent("out") == [b"5", b"7"]
+        assert t.failures
 
 
 async def test_a_row_that_retention_has_deleted_is_readable(app: RedBroker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,3 +120,4 @@ async def test_what_is_due_and_fails_is_counted(app: RedBroker, make: Any, lette
             assert [(each.key, each.value) for each in await t.records("dead")] == [letter]
             [reason] = (await resent(app, t)).skipped
             assert "not from a topic" in reason
+        assert t.failures

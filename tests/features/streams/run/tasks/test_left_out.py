@@ -80,6 +80,7 @@ async def test_rows_without_a_header_are_known_by_their_values(app: RedBroker, m
         for key, cents in [("a", 1), ("b", 2), ("a", None), ("b", None), ("a", "x"), ("a", 10), ("b", 20)]:
             await t.send("orders", {"city": "R", "cents": cents}, key=key)
         assert await totals(app) == {"R": 30}
+        assert t.failures
 
 
 async def test_rows_are_corrected_also_if_their_changes_have_no_header_any_more(
@@ -93,6 +94,7 @@ async def test_rows_are_corrected_also_if_their_changes_have_no_header_any_more(
         for key, cents in [("a", 10), ("b", 20)]:
             await t.send("orders", {"city": "R", "cents": cents}, key=key)
         assert await totals(app) == {"R": 70}
+        assert t.failures
 
 
 @pytest.mark.parametrize(("first", "results", "dead"), [(1, [b"3", b"4"], 1), (0, [b"4"], 2)])
@@ -181,6 +183,7 @@ async def test_a_batch_of_joined_totals_knows_the_rows_that_were_left_out(app: R
         await send_together(t, "orders", [("a", 5, 1), ("a", 0, 2)])
         await send_together(t, "orders", [("a", 7, 3), ("b", 1, 4)])
         assert await app.query("both").get("R") == [8, 2]
+        assert t.failures
 
 
 def balance(order: Any, payment: Any) -> int:

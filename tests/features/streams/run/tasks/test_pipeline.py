@@ -62,6 +62,7 @@ async def test_only_what_fails_is_skipped(app: RedBroker, make: Any, together: b
             await send_together(t, "in", some)
         await send_together(t, "in", [("k30", 1, 30)])  # no result comes again
         found = sorted(await t.sent("out"))
+        assert t.failures
     assert found == [key.encode() for key in ["end", *KEYS] if key != "k30"]
 
 
@@ -73,6 +74,7 @@ async def test_the_app_stops_by_default(app: RedBroker, make: Any, failed: str) 
         with pytest.raises(KafkaError, match=f"{failed}cannot be processed: ValueError: k30 is wrong"):
             await send_together(t, "in", [("end", 1, 10)])
         assert await t.sent("out") == []
+        assert t.failures
 
 
 @pytest.mark.parametrize(("to_windows", "keeps_order"), [(True, False), (False, True)])

@@ -288,6 +288,7 @@ async def test_a_key_of_bytes_that_are_not_text_is_refused_before_it_is_stored()
             await t.send("events", number)
         assert [record.key for record in await t.records("devices-repartition-1")] == [b"A"]
         assert await app.query("events").get("A") == 1
+        assert t.failures
     with pytest.raises(ValueError, match=r"a key is text, and these bytes are not.*Fix: return key\.hex"):
         of(count).key.encode(b"\xff")
 

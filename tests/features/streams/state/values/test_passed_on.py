@@ -45,6 +45,7 @@ async def run(app: RedBroker, flight: bytes = CANCELLED) -> list[bytes | None]:
     async with app.test() as t:
         await app.send_bytes("flights", flight, key=b"N1")
         await t.settle()
+        t.failures.clear()  # some cases fail on purpose
         return [record.value for record in await t._read_partition(t.engine.topics.all()["out"], 0)]
 
 
