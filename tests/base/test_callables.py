@@ -81,7 +81,6 @@ async def check(caplog):
         for _ in range(2):
             await t.send("counted", Report(1), key="k")
         assert (await t.records("totals"))[-1].value == b"2"
-        assert not t.failures
     for declare in (
         lambda app: app.topic("t", value=list[Priced]).subscribe(group="g", undecodable="skip"),
         lambda app: app.queue("q", value=Priced, dlq=None).worker,

@@ -23,7 +23,6 @@ async def test_a_renamed_group_handles_an_order() -> None:
     await run_blocks(block, names={"orders": orders, "__name__": "groups_page"})
     async with app.test() as t:
         await t.send(orders, {"id": 7})
-        assert not t.failures
         assert app.health()["subscriptions"][0]["group"] == "notifications"
 
 

@@ -356,7 +356,6 @@ async def test_what_may_be_a_mistake_runs_with_one_warning(
         await t.send("typed", 2)
         await job_function.send(3)
         await t.settle()
-        assert not t.failures
     assert CALLED_WITH == [1, 2, 3]
     [warning] = [line for line in caplog.messages if text in line]
     assert "Fix" in warning

@@ -51,7 +51,6 @@ async def handled_by(handler: Any, *values: int) -> None:
     async with app.test() as t:
         for each in values:
             await t.send("orders", each)
-        assert not t.failures
 
 
 @pytest.mark.parametrize("is_plain", [False, True])

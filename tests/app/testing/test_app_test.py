@@ -62,13 +62,13 @@ async def test_the_result_of_a_handler_is_sent() -> None:
 async def test_a_retry_runs_at_its_time() -> None:
     async with service().test() as t:
         await t.send("orders", Order(7), key="a")
-        await t.send("orders", Order(8), key="a")
-        assert await t.sent("invoices") == [Invoice(8)]  # does not wait for the failed record
+        await t.send("orders", Order(8), key="b")
+        assert await t.sent("invoices") == [Invoice(8)]  # another key does not wait for the failed record
         assert [str(error) for _, error in t.failures] == ["unlucky"]
         await t.advance(9.9)
         assert await t.sent("invoices") == [Invoice(8)]
         await t.advance(0.1)
-        assert await t.sent("invoices") == [Invoice(8), Invoice(7)]
+        assert sorted(invoice.order for invoice in await t.sent("invoices")) == [7, 8]
 
 
 async def test_a_record_becomes_a_dead_letter_after_its_last_attempt() -> None:
@@ -130,11 +130,11 @@ async def test_a_value_that_cannot_be_decoded_does_not_stop_other_records(policy
         assert app.health()["subscriptions"][0]["skipped"] == 1 - dead
 
 
-async def test_a_value_that_cannot_be_decoded_stops_the_app_without_a_dead_letter_topic() -> None:
+async def test_a_value_that_cannot_be_decoded_fails_the_test() -> None:
     app = service(dlq=None)
-    async with app.test() as t:
-        await app.send_bytes("orders", b"{")
-        with pytest.raises(DeserializationError, match=r"The value of orders:\d:0 cannot be decoded"):
+    with pytest.raises(DeserializationError, match=r"The value of orders:\d:0 cannot be decoded"):
+        async with app.test() as t:
+            await app.send_bytes("orders", b"{")
             await t.settle()
 
 
@@ -376,8 +376,8 @@ async def test_two_apps_share_topics_schemas_and_the_clock() -> None:
         assert (await t.sent("invoices"), mailed) == ([Invoice(1)], [])
         await t.advance("1h")
         assert mailed == [100]
-        with pytest.raises(ZeroDivisionError):
-            await t.send("orders", Order(0))
+        await t.send("orders", Order(0))
+        assert [type(error) for _, error in t.failures] == [ZeroDivisionError]
     async with billing.test() as t:  # alone again
         await t.send("orders", Order(2))
         assert await t.sent("invoices") == [Invoice(2)]
@@ -510,15 +510,6 @@ async def test_advance_ends_no_session_between_two_heartbeats(
             await t.send("orders", number)
         assert len(await t.sent("out")) == 8
     assert caplog.messages == []
-
-
-async def test_a_failing_test_shows_the_last_exceptions_of_handlers(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(AssertionError):
-        async with service().test() as t:
-            for key in "abcd":
-                await t.send("orders", Order(7), key=key)
-            assert await t.sent("invoices")
-    assert capsys.readouterr().err.count("t.failures has 4") == 3
 
 
 def test_a_failing_synchronous_test_shows_where_a_handler_has_raised(capsys: pytest.CaptureFixture[str]) -> None:

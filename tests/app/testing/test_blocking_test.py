@@ -47,7 +47,7 @@ def test_jobs_wait_for_the_test_and_plain_functions_run_in_its_thread() -> None:
     assert (ran[3:], threads) == (["end"], {threading.current_thread()})
 
 
-def test_handlers_retries_and_what_stops_the_app() -> None:
+def test_handlers_retries_and_dead_letters() -> None:
     app = RedBroker()
     inverses = app.topic("inverses", value=float)
 
@@ -61,8 +61,8 @@ def test_handlers_retries_and_what_stops_the_app() -> None:
             t.send("numbers", 4, key=b"k")
             t.send("numbers", 0, key=b"k")
             assert (t.sent("inverses"), t.records("numbers")[1].offset, len(t.failures)) == ([0.25], 1, 1)
-            with pytest.raises(ZeroDivisionError):
-                t.advance(60)
+            t.advance(60)
+            assert t.sent("math.dlq") == [b"0"]
     assert set(threading.enumerate()) <= before
 
 

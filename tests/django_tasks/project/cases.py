@@ -90,6 +90,7 @@ class InMemory(SimpleTestCase):
         assert result.status == "READY" and set(seen) == {"READY"}
         seen.append("bank is back")
         assert self.after(result, 5).status == "SUCCESSFUL" and result.attempts == 1
+        assert self.t.failures
 
     def test_cancel(self):
         result = echo.enqueue(1)

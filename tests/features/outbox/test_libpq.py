@@ -61,7 +61,6 @@ async def test_a_repeated_event_is_skipped(engine: sa.Engine) -> None:
     async with declare_app(engine, lambda db: db.execute(INSERT)).test() as t:
         for event_id in "abbac":
             await t.send("orders", b"", headers={"outbox-id": f"orders/{event_id}"})
-        assert not t.failures
     assert len(column(engine, "SELECT id FROM invoices")) == 3
 
 

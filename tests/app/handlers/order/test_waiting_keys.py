@@ -345,7 +345,7 @@ async def test_a_key_that_waits_for_its_fix_is_reported_as_an_error_once(caplog:
         assert t.failures
     assert history.done == [2, 0, 1]
     [error] = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
-    assert error.startswith("orders:0:0 has failed 5 times, and its key waits until it succeeds: ConnectionError")
+    assert error.startswith("orders:0:0 has failed once, and its key waits until it succeeds: ConnectionError")
 
 
 @pytest.mark.virtual_time

@@ -29,7 +29,6 @@ async def test_a_worker_without_async_sends_other_jobs() -> None:
     async with app.test() as t:
         await t.send("sums", 1)
         await t.settle()
-        assert not t.failures
         assert seen == ["ann1"]
         with pytest.raises(RuntimeError, match="Fix: `await` the call"):
             emails.blocking.send("bob")
