@@ -284,12 +284,14 @@ class Executor:
         """Let the next call start while the caller's task still stores its result. Return whether one did.
 
         From now on, that task does not count for the limits. With `keeps_order`, it can still fail and be repeated, so
-        the records of its key wait for it. Otherwise they start, too, and it must not raise `NotDone`.
+        the records of its key wait for it. Otherwise they start, too, and if it is repeated, it waits alone.
         """
         task = asyncio.current_task()
         assert task is not None
         call = self._running[task]
         work = call.work
+        if call.items[0].offset in work.backlog.overtaken:  # it is being repeated, and waits until this call ends
+            return False
         if not self._limits.keeps_order:
             work.backlog.note_overtaken(call.items[0])
             work.end_call(call.items, call.began_s)  # but its record is done only when the task ends
@@ -473,6 +475,8 @@ class Executor:
                 work.free_slot(call.items)
         elif (error := task.exception()) is not None and not isinstance(error, NotDone):
             self.failure = self.failure or error
+        elif has_ended_in_release and error is not None:
+            work.put_back_overtaken(call.items[0], error)
         elif has_ended_in_release:
             work.backlog.finish(call.items)
         elif done_items := work.end_call(call.items, call.began_s, not_done=error):

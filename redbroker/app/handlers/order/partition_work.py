@@ -263,6 +263,12 @@ class PartitionWork:
         self._used_slots -= 1
         self._storing_keys.add(item.key)
 
+    def put_back_overtaken(self, item: Item, not_done: NotDone) -> None:
+        """Let a record wait whose call has failed after `end_call`. Its key has gone on, so it waits alone."""
+        item.key = item.offset
+        self._update_waits([item], not_done, duration_ms=0)
+        self._on_wait()
+
     def drain(self) -> None:
         """Start only the records before the last started one, so that the last commit can cover that."""
         self._phase = "draining"

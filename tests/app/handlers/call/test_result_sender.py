@@ -10,6 +10,7 @@ import pytest
 from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers.call.result_sender import AHEAD_S
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.partition_queue import PartitionQueue
 from redbroker.engine.log.appends import WORKER_GONE_S
@@ -90,20 +91,22 @@ async def test_no_time_limit_fails_a_record_and_the_results_keep_their_order(
     assert billing.charged == NUMBERS
 
 
+QUICKLY = Retry(backoff="fixed", backoff_s=0.05)
+
+
 class OrderedBilling:
     """An app with `keep_order`. The first character of a value is its key, and the value is also its result.
 
     While `is_away`, no result is stored. `rejections` says how often the topic rejects a result when it is sent alone.
     """
 
-    def __init__(self, url: str, monkeypatch: pytest.MonkeyPatch, parallel: int) -> None:
+    def __init__(self, url: str, monkeypatch: pytest.MonkeyPatch, parallel: int, retry: Retry = QUICKLY) -> None:
         self.charged: list[bytes] = []
         self.is_away = False
         self.rejections = Counter[bytes]()
         self.app = RedBroker(url, retry_backoff_max_ms=100, retry_backoff_ms=1)
         self.app.topic("receipts", key=bytes, value=bytes, partitions=1)
         self.orders = self.app.topic("orders", key=bytes, value=bytes, partitions=1)
-        retry = Retry(attempts=None, keep_order=True, backoff="fixed", backoff_s=0.05)
 
         @self.orders.subscribe(group="billing", to="receipts", retry=retry, parallel_by_key=parallel)
         async def charge(order: bytes) -> bytes:
@@ -172,6 +175,21 @@ async def test_with_keep_order_a_rejected_result_is_retried_before_the_next_reco
     assert sort_by_key(billing.charged) == sort_by_key(expected_calls)
     assert sort_by_key(stored) == sort_by_key(sent)
     assert list((await committed(connection, "billing")).values()) == [len(sent)]
+
+
+@pytest.mark.parametrize("parallel", [1, 3])
+async def test_a_record_that_its_key_has_overtaken_is_kept_if_its_result_and_its_retry_are_rejected(
+    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, parallel: int
+) -> None:
+    await connection.engine.topics.create("orders.billing.retry-1", 1, {"max.message.bytes": 100})
+    sent = [b"a1", b"a2", b"b1", b"a3", b"a4"]
+    billing = OrderedBilling(valkey.url, monkeypatch, parallel, Retry(attempts=3, keep_order=False))
+    billing.rejections.update([b"a2", b"a3"])
+    async with billing.app, reader(connection, "receipts") as receipts:
+        await billing.send(*sent)
+        assert sorted(await values(receipts, 5, timeout_s=WORKER_GONE_S + 10)) == sorted(sent)
+    assert sort_by_key(billing.charged) == sort_by_key([*sent, b"a2", b"a3"])
+    assert (await committed(connection, "billing"))[TopicPartition("orders", 0)] == 5
 
 
 @pytest.mark.parametrize("keep_order", [False, True])
