@@ -296,7 +296,7 @@ def _describe_late_group(facts: ServiceFacts, group: str, links: Sequence[LinkRo
 
 def _describe_refusals(facts: ServiceFacts, group: str) -> str:
     """Return why the dead letters or retries of a group's waiting keys are refused, each reason after a space."""
-    reports = facts.groups[group].key_reports.values()
+    reports = facts.groups[group].key_reports.values() if group in facts.groups else ()
     refusals = list_refusals(key.refusal for report in reports for key in report.oldest)
     return "".join(f" {refusal}" for refusal in refusals)
 

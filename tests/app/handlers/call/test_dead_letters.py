@@ -38,7 +38,7 @@ async def fail(value: Any) -> None:
     raise ValueError("no tax")
 
 
-@pytest.mark.parametrize("options", [{}, {"exactly_once": True}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"exactly_once": True}, {"batch": 10}], ids=str)
 async def test_the_topic_of_a_group_is_created_for_its_first_dead_letter_like_a_named_one(
     valkey: Server, connection: Connection, options: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
