@@ -21,7 +21,7 @@ NOW_DEAD = "%s is now a dead letter of the group %r (`%s`): %s"
 
 
 class ByteSender(Protocol):
-    """Sends records whose key and value are bytes: `Sender`, or the `Results` of a transaction."""
+    """Sends records whose key and value are bytes: `Sender`, or the `CopySender` of a transaction."""
 
     async def store(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Sent: ...
 

@@ -31,6 +31,7 @@ from redbroker.app.handlers.call.requested_records import RequestedRecords
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
 from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.commit.finished_retries import FinishedRetries
+from redbroker.app.handlers.commit.rejections import Rejections
 from redbroker.app.handlers.commit.resent_events import ResentEvents
 from redbroker.app.handlers.commit.reset_limits import ResetLimits
 from redbroker.app.handlers.commit.skipped_events import SkippedEvents
@@ -59,6 +60,7 @@ from redbroker.base.troubles import Owner
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
 from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.consumer.rejected_records import REJECTIONS, RejectedRecords
 from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.engine.reports.outage_reports import ReportedOutage
@@ -110,7 +112,7 @@ class SubscriptionRunner(Runner):
         self._run_task: asyncio.Task[Any] | None = None
 
         # Committing. Some parts need each other, so they get a lambda that finds the later one.
-        transactions = MemberTransactions(consumer.config, consumer.commits, instance.producer)
+        transactions = MemberTransactions(consumer.config, consumer.commits, instance.producer, REJECTIONS)
         self._reset_limits = ResetLimits(
             engine, consumer, subscription.topic.name, is_held=lambda partition: self._done_notes.is_ahead(partition)
         )
@@ -294,6 +296,18 @@ class SubscriptionRunner(Runner):
             self.executor.begin_again()  # the time of loading is not part of the call
             await self._processor.process(loaded)
 
+    def _take_back(self, rejected: RejectedRecords) -> None:
+        """Let the records run again whose results a broker has rejected in a transaction."""
+        assert self.buffer is not None
+        rejections = Rejections(
+            self.buffer,
+            executor=self.executor,
+            done_notes=self._done_notes,
+            skipped_events=self._skipped_events,
+            choose_key=self._record_outages.choose_key,
+        )
+        rejections.take_back(rejected)
+
     def _orders_all_keys(self, partition: TopicPartition) -> bool:
         """Return whether a record that waits for an outage holds up the other keys of its partition, too.
 
@@ -337,7 +351,6 @@ class SubscriptionRunner(Runner):
             self.consumer,
             transactions,
             buffer_bytes,
-            was_ahead=self._done_notes.was_ahead,
             is_held=self._done_notes.is_held,  # such results must not stop the polls of all partitions
         )
 
@@ -353,6 +366,7 @@ class SubscriptionRunner(Runner):
             counts_deliveries=subscription.delivery_limit is not None,
             fast_recovery=subscription.options["fast_recovery"],
             buffer=self.buffer,
+            take_back=self._take_back,
             batch=subscription.batch or 1,
             restart_positions=restart_positions,
             skipped_events=self._skipped_events,

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.errors import RECORD_ERRORS
+from redbroker.client.consumer.rejected_records import REJECTIONS
 from redbroker.client.errors import DeliveryError
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class DelayedJob(NamedTuple):
         try:
             await self.store()
         except DeliveryError as error:
-            if error.code not in RECORD_ERRORS:
+            if error.code not in REJECTIONS:
                 raise
             return error
         return None

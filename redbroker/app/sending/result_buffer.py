@@ -7,9 +7,10 @@ Results wait in memory until a commit passes their record, or notes it as done. 
 open, and an aborted one is repeated without calling a handler again. If the process dies, neither results nor offsets
 are stored, and the next member handles the records again.
 
-Each result is checked against the configs of its topic. But these can change before the commit, and a login may not see
-them. If the topic then rejects a result, the transaction is aborted, the record of that result fails after all, and the
-transaction is repeated. A delayed job that a worker rejects fails its record in the same way.
+Each result is checked against the configs of its topic. But these can change before the commit, and only the broker
+knows the permissions. If it rejects a result or a delayed job, the transaction is aborted, and the record runs again:
+see `handlers/commit/rejections.py`. That call ends with a *dry run*: it sends its results in their own transaction,
+and aborts it. So a second rejection is an ordinary failure of the call, before the record counts as done.
 
 The status of a job with `result=` cannot be part of a transaction. It is stored as late as possible: when all records
 and offsets are accepted, right before the commit. So a rejected job gets none. After the commit would be too late,
@@ -33,7 +34,6 @@ from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import DeliveryError
 from redbroker.client.failure_headers import History, read_rerun_id
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
-from redbroker.engine.rules import skipped_events
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 
 if TYPE_CHECKING:
@@ -73,16 +73,6 @@ StoreStatus = Callable[[], Awaitable[None]]
 """Stores the first status of a job whose record is in the transaction. If that fails, it only logs a warning."""
 
 
-class Source(NamedTuple):
-    """The handled `records` that some results were made from, in the order of their offsets.
-
-    `fail` replaces the results that a broker has rejected by retries or dead letters, or raises if it cannot.
-    """
-
-    records: Sequence[ConsumerRecord]
-    fail: Callable[[RejectedRecords], Awaitable[None]]
-
-
 class Results:
     """Collects what the handler of one record sends with `exactly_once`, until a transaction stores it.
 
@@ -102,15 +92,18 @@ class Results:
         self.record_key: bytes | None = None
         self.first_offset: int | None = None
         """Of the first record of a batch, whose results are all filed under its last record."""
-        self.source: Source | None = None
+        self.source: Sequence[ConsumerRecord] = ()
+        """The handled records that these results come from."""
         self._source_bytes = 0
         self._closed_reason = ""
 
-    def keep_source(self, source: Source) -> None:
-        """Keep the handled records until the commit, because a topic may still reject one of these results."""
-        if self.records or self.jobs:
-            self.source = source
-            self._source_bytes = sum(len(record.key or b"") + len(record.value or b"") for record in source.records)
+    def keep_source(self, source: Sequence[ConsumerRecord]) -> None:
+        """Keep the handled records until the commit, because they must run again if a broker rejects a result."""
+        self.source = source
+        self._source_bytes = 0
+        for record in source:
+            if isinstance(record.value, bytes):
+                self._source_bytes += len(record.value)
 
     def close(self, reason: str = SENT_TOO_LATE) -> None:
         """Accept nothing more. Later calls raise a RuntimeError with `reason` as its message."""
@@ -178,17 +171,12 @@ class Results:
         record = await self._encoder.encode(topic, value, key=key, headers=headers, start=parse_event_start(delay, at))
         return await self.add(record)
 
-    async def store(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Sent:
-        """Add a record whose key and value are bytes, such as a retry. It is stored when the transaction commits."""
-        record = await self._encoder.encode_bytes(topic, value, key, headers)
-        return await self.add(record)
-
     @property
     def nbytes(self) -> int:
         """The memory of the records, jobs and statuses that are not stored yet, and of their `source`."""
         records_bytes = self._source_bytes + sum(record.nbytes for record in self.records)
         jobs_bytes = sum(job.record.nbytes for job in self.jobs)
-        object_count = len(self.records) + len(self.jobs) + len(self.statuses)
+        object_count = len(self.source) + len(self.records) + len(self.jobs) + len(self.statuses)
         return records_bytes + jobs_bytes + OBJECTS_BYTES * object_count
 
     def _check_open(self) -> None:
@@ -207,8 +195,7 @@ class ResultBuffer:
 
     With more than `buffer_bytes`, no new records are polled until some are stored.
 
-    was_ahead  returns whether records of a partition may have passed one that waited
-    is_held    returns whether results cannot be stored while another record waits. `nbytes` leaves them out
+    is_held  returns whether results cannot be stored while another record waits. `nbytes` leaves them out
     """
 
     def __init__(
@@ -218,21 +205,20 @@ class ResultBuffer:
         transactions: MemberTransactions,
         buffer_bytes: int,
         *,
-        was_ahead: Callable[[TopicPartition], bool],
         is_held: Callable[[TopicPartition, int], bool],
     ) -> None:
         self._encoder = encoder
         self._consumer = consumer
         self._transactions = transactions
         self._buffer_bytes = buffer_bytes
-        self._was_ahead = was_ahead
         self._is_held = is_held
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
-        self._done_after_offset: Mapping[TopicPartition, IsDone] = {}  # as given to that commit
         self._lost_partition_count = 0  # shows `commit` whether a partition was lost during its wait
-        # For each partition that must stop: the offset of the record with a rejected result, and its error.
-        self._blocking_records: dict[TopicPartition, tuple[int, KafkaError]] = {}
+        self.last_commits: dict[TopicPartition, OffsetAndMetadata] = {}
+        """The last stored commit of each partition, also if its caller had stopped waiting for it."""
+        self._rejected_records: set[tuple[TopicPartition, int]] = set()  # by offset, until their results are stored
+        self._was_commit_rejected = False
         self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
 
@@ -246,6 +232,7 @@ class ResultBuffer:
             self.discard(record)
         results = Results(self._encoder, self.identify(record, origin))
         results.record_key = record.key
+        results.keep_source([record])
         results_by_offset[record.offset] = results
         return results
 
@@ -289,6 +276,48 @@ class ResultBuffer:
                 offset = min(offset, first_offset)
         return offset
 
+    def needs_dry_run(self, record: ConsumerRecord) -> bool:
+        """Return whether the results of a record must pass `dry_run` before the record counts as done.
+
+        After a rejected commit, that holds for all records until a commit succeeds. Otherwise each new one could spoil
+        the next transaction, and no result would be stored as long as they keep coming.
+        """
+        if self._was_commit_rejected:
+            return True
+        if not self._rejected_records:
+            return False
+        return (TopicPartition(record.topic, record.partition), record.offset) in self._rejected_records
+
+    async def dry_run(self, results: Results) -> None:
+        """Raise `DeliveryError` if a broker rejects one of these results. Only their delayed jobs are stored."""
+        try:
+            await self._transactions.dry_run(results.records)
+            await results.store_jobs()
+        except RejectedRecords as rejected:
+            raise rejected.first_error from None
+
+    async def add_copy(
+        self, record: ConsumerRecord, topic: str, value: bytes | None, key: bytes | None, headers: Any
+    ) -> Sent:
+        """Add the retry or dead letter of a record to its results. Raises `DeliveryError` if it is rejected now."""
+        copy = await self._encoder.encode_bytes(topic, value, key, headers)
+        if self.needs_dry_run(record):
+            alone = Results(self._encoder, self.identify(record))
+            await alone.add(copy)
+            await self.dry_run(alone)
+        return await self.results_of(record).add(copy)
+
+    def list_results(self) -> dict[TopicPartition, list[Results]]:
+        """Return the results of each partition, in the order of their records."""
+        return {
+            partition: [results for _, results in sorted(results_by_offset.items())]
+            for partition, results_by_offset in self._results.items()
+        }
+
+    def note_rejected(self, record: ConsumerRecord) -> None:
+        """Note that a broker has rejected a result of this record, so that its next ones need a dry run."""
+        self._rejected_records.add((TopicPartition(record.topic, record.partition), record.offset))
+
     def measure(self, partition: TopicPartition) -> tuple[int, int]:
         """Return how many records of a partition have results here, and the memory of these."""
         results_by_offset = self._results.get(partition, {})
@@ -326,8 +355,8 @@ class ResultBuffer:
         """Commit offsets in one transaction with the results of all records before them, and of later done ones.
 
         `done_after_offset` returns which later records the metadata of a commit lists as done. Raises `KafkaError` if
-        the transaction fails or a partition was lost. After `timeout_ms`, the error is REQUEST_TIMED_OUT: then the
-        commit continues, and the next call waits for it.
+        the transaction fails or a partition was lost, and `RejectedRecords` if it may succeed without some results.
+        After `timeout_ms`, the error is REQUEST_TIMED_OUT: then the commit continues, and the next call waits for it.
         """
         if self._committing is not None:
             lost_before = self._lost_partition_count
@@ -338,95 +367,50 @@ class ResultBuffer:
             # The results of a lost partition are discarded, so its offset would be committed without them.
             if self._lost_partition_count != lost_before:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost while a commit was waiting.")
-        self._done_after_offset = done_after_offset
-        self._committing = asyncio.create_task(self._store(dict(offsets)))
+        self._committing = asyncio.create_task(self._store(dict(offsets), done_after_offset))
         await self._wait_for_commit(self._committing, timeout_ms)
 
-    async def _store(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
-        """Store results and offsets. If results are rejected, fail their records, and try again.
-
-        If such a record gets neither a retry nor a dead letter, commit the records before it, and raise its error.
-        The loop ends, because each round removes a result, and a rejected retry or dead letter is raised.
-        """
-        lost_before = self._lost_partition_count
-        while True:
-            try:
-                await self._store_once(self._limit_offsets(offsets))
-                break
-            except RejectedRecords as rejected:
-                await self._fail_sources(self._list_finished(self._limit_offsets(offsets)), rejected)
-                if self._lost_partition_count != lost_before:  # an offset would be committed without its results
-                    raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost during a commit.") from None
-                remaining = self._list_finished(self._limit_offsets(offsets))
-                if any(results.find_error(rejected) for _, _, results in remaining):  # it would fail again
-                    raise
-        if self._blocking_records:
-            _, first_error = next(iter(self._blocking_records.values()))
-            raise first_error
-
-    def _limit_offsets(
-        self, offsets: Mapping[TopicPartition, OffsetAndMetadata]
-    ) -> dict[TopicPartition, OffsetAndMetadata]:
-        """Return these offsets, but none that passes a blocking record.
-
-        That is a record whose result was rejected, and which could get neither a retry nor a dead letter. The offset of
-        its partition is lowered to it. If the commit's metadata would then be wrong, the partition is left out, and its
-        last commit stays.
-        """
-        limited = dict(offsets)
-        for partition, (stop_offset, _) in self._blocking_records.items():
-            commit = offsets.get(partition)
-            is_out_of_order = self._was_ahead(partition)
-            if commit is None or (commit.offset <= stop_offset and not is_out_of_order):
-                continue
-            # The metadata lists records that are done out of order, or events that were skipped, for this offset only.
-            ledger = skipped_events.parse_ledger(commit.metadata)
-            if is_out_of_order or ledger.has_skips:
-                del limited[partition]
-            else:
-                limited[partition] = OffsetAndMetadata(stop_offset, ledger.encode(), commit.leader_epoch)
-        return limited
-
-    async def _fail_sources(self, finished: list[Finished], rejected: RejectedRecords) -> None:
-        """Replace each rejected result by a retry or dead letter of the handled record that it comes from.
-
-        If that raises, the record blocks its partition: no commit passes it, so later records there are left alone.
-        """
+    async def _store(
+        self, offsets: Mapping[TopicPartition, OffsetAndMetadata], done_after_offset: Mapping[TopicPartition, IsDone]
+    ) -> None:
+        """Store the results of all records that these commits call done, make the commits, and drop those results."""
+        finished = self._list_finished(offsets, done_after_offset)
+        results_before = {partition: self._results.setdefault(partition, {}) for partition in offsets}
+        try:
+            await self._store_finished(finished, offsets)
+        except RejectedRecords:
+            self._was_commit_rejected = True
+            raise
+        self._was_commit_rejected = False
+        for partition, commit in offsets.items():
+            if self._results.get(partition) is results_before[partition]:  # it was not lost meanwhile
+                self.last_commits[partition] = commit
         for partition, offset, results in finished:
-            error = results.find_error(rejected)
-            source = results.source
-            if error is None or source is None or not self._is_buffered(partition, offset, results):
-                continue
-            if partition in self._blocking_records and offset >= self._blocking_records[partition][0]:
-                continue
-            results_by_offset = self._results[partition]
-            try:
-                await source.fail(rejected)
-            except Exception as failure:
-                if failure is not error:
-                    error.__cause__ = failure
-                if self._results.get(partition) is results_by_offset:  # the partition was not lost meanwhile
-                    self._blocking_records[partition] = source.records[0].offset, error
+            if self._is_buffered(partition, offset, results):
+                del self._results[partition][offset]
+                if self._rejected_records:
+                    self._rejected_records -= {(partition, record.offset) for record in results.source}
+        self._space_freed.set()
 
-    def _list_finished(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> list[Finished]:
+    def _list_finished(
+        self, offsets: Mapping[TopicPartition, OffsetAndMetadata], done_after_offset: Mapping[TopicPartition, IsDone]
+    ) -> list[Finished]:
         """Return the results of the records before these offsets, or listed as done in their metadata, in order."""
         finished: list[Finished] = []
         for partition, commit in offsets.items():
-            is_done = self._done_after_offset[partition]
+            is_done = done_after_offset[partition]
             for offset, results in sorted(self._results.get(partition, {}).items()):
                 if offset < commit.offset or is_done(offset, results.record_key):
                     finished.append((partition, offset, results))
         return finished
 
-    async def _store_once(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
-        """Store the results of all records before these offsets, commit the offsets, and drop those results.
+    async def _store_finished(
+        self, finished: list[Finished], offsets: Mapping[TopicPartition, OffsetAndMetadata]
+    ) -> None:
+        """Store results together with offsets. Raises `KafkaError` if a partition was lost before the transaction.
 
-        Delayed jobs are stored first, because they cannot be part of a transaction. Then records and offsets are
-        committed together. Raises `KafkaError` if a partition was lost in between.
+        Delayed jobs are stored first, because they cannot be part of a transaction.
         """
-        if not offsets and self._blocking_records:  # `_limit_offsets` has left out all partitions
-            return
-        finished = self._list_finished(offsets)
         for _, _, results in finished:
             await results.store_jobs()
         if not all(self._is_buffered(partition, offset, results) for partition, offset, results in finished):
@@ -439,10 +423,6 @@ class ResultBuffer:
             await self._transactions.commit(records, offsets, before_commit=partial(_store_statuses, finished))
         else:
             await self._consumer.commit(offsets)
-        for partition, offset, results in finished:
-            if self._is_buffered(partition, offset, results):
-                del self._results[partition][offset]
-        self._space_freed.set()
 
     def _is_buffered(self, partition: TopicPartition, offset: int, results: Results) -> bool:
         """Return whether the buffer still has these very results. It does not if the partition was lost meanwhile."""
@@ -459,13 +439,24 @@ class ResultBuffer:
     def forget(self, partition: TopicPartition) -> None:
         """Discard the results of a partition that another member owns now."""
         self._results.pop(partition, None)
-        self._blocking_records.pop(partition, None)
+        self.last_commits.pop(partition, None)
+        self._rejected_records = {position for position in self._rejected_records if position[0] != partition}
         self._lost_partition_count += 1
         self._space_freed.set()
 
     async def close(self) -> None:
         """Stop a running commit."""
         await cancel_and_wait(self._committing)
+
+
+class CopySender(NamedTuple):
+    """Sends the retry or dead letter of a failed `record` in the transaction of its offset."""
+
+    buffer: ResultBuffer
+    record: ConsumerRecord
+
+    async def store(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Sent:
+        return await self.buffer.add_copy(self.record, topic, value, key, headers)
 
 
 async def _store_statuses(finished: Sequence[Finished]) -> None:

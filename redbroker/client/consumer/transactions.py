@@ -8,7 +8,7 @@ predecessor. That of other members is aborted when the group removes them (`redb
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 from uuid import uuid4
@@ -48,9 +48,18 @@ PARTITION_LOST_ERRORS = frozenset(
 
 
 class MemberTransactions:
-    """Stores the results and offsets of one consumer in transactions. `consumer_commits` makes its other commits."""
+    """Stores the results and offsets of one consumer in transactions. `consumer_commits` makes its other commits.
 
-    def __init__(self, config: ConsumerConfig, consumer_commits: Commits, producer: Producer) -> None:
+    rejections  the errors of records for which it raises `RejectedRecords`
+    """
+
+    def __init__(
+        self,
+        config: ConsumerConfig,
+        consumer_commits: Commits,
+        producer: Producer,
+        rejections: Collection[ErrorCode] = RECORD_ERRORS,
+    ) -> None:
         if config.group_id is None:
             raise KafkaError(
                 ErrorCode.INVALID_GROUP_ID, "A transaction commits the offsets of a group. Fix: set group_id."
@@ -59,6 +68,7 @@ class MemberTransactions:
         self._instance_id = config.group_instance_id
         self._consumer_commits = consumer_commits
         self._producer = producer
+        self._rejections = rejections
         self._random_id = str(uuid4())
         self._session: TransactionalSession | None = None
         # The last attempt may have failed because commits are lost. Then the next one checks those of all partitions.
@@ -111,6 +121,33 @@ class MemberTransactions:
                 await basis.repair_truncations()  # without the lock, because a repair may need it
             raise
 
+    async def dry_run(self, records: Sequence[EncodedRecord]) -> None:
+        """Send records in a transaction, and abort it. Raises `RejectedRecords` if their topics reject some.
+
+        Other errors say nothing about the records, and are left for their commit to find.
+        """
+        membership = self._consumer_commits.membership
+        if not records or membership is None:
+            return
+        async with membership.transaction_lock:
+            session = self._find_session(membership.member_id)
+            try:
+                await session.begin()
+                deliveries = await self._send_all(session, records)
+                try:
+                    with session.state.flushing():
+                        await session.topics.flush()
+                    failure = session.state.failure
+                finally:
+                    await session.abort()
+                if failure is not None:
+                    raise self._find_rejected(records, deliveries) or failure
+            except RejectedRecords:
+                raise
+            except KafkaError as error:
+                self._has_last_attempt_failed = True
+                log.info("Group %r: the dry run of a transaction has failed: %s", self._group, error)
+
     def find_delay_reason(self) -> KafkaError | str | None:
         """Return why the current transaction does not end, if that is known."""
         return None if self._session is None else self._session.find_delay_reason()
@@ -145,10 +182,7 @@ class MemberTransactions:
             ]
             return GroupOffsets(self._group, commits, member_id, epoch, self._instance_id)
 
-        transactional_id = transactional_id_of(self._group, self._instance_id or member_id or self._random_id)
-        is_static = self._instance_id is not None  # it will use the same transactional id after a restart
-        session = self._producer.sessions.get(transactional_id, lasting=is_static)
-        self._session = session  # keeps it alive: the producer has only a weak reference to it
+        session = self._find_session(member_id)
         undecided = False  # whether an earlier attempt of this call has sent a commit whose outcome is unknown
         backoff = Backoff(REPEAT_S)
         while True:
@@ -187,10 +221,31 @@ class MemberTransactions:
 
         If topics reject records, at once or when they are stored, it raises `RejectedRecords` with the error of each.
         """
-        deliveries = []
-        rejections: dict[int, DeliveryError] = {}  # by the index of the record
         await session.begin(offsets.group)
         self._last_producer = session.state.producer
+        deliveries = await self._send_all(session, records)
+        try:
+            await session.commit(offsets, before_commit)
+        except KafkaError:
+            if rejected := self._find_rejected(records, deliveries):
+                raise rejected from None
+            raise
+
+    def _find_session(self, member_id: str) -> TransactionalSession:
+        """Return the session for the transactional id of this member. It is created at its first use."""
+        transactional_id = transactional_id_of(self._group, self._instance_id or member_id or self._random_id)
+        is_static = self._instance_id is not None  # it will use the same transactional id after a restart
+        # `_session` keeps it alive: the producer has only a weak reference to it.
+        self._session = self._producer.sessions.get(transactional_id, lasting=is_static)
+        return self._session
+
+    async def _send_all(self, session: TransactionalSession, records: Sequence[EncodedRecord]) -> list[Delivery]:
+        """Add records to the open transaction as space allows, and return their deliveries. An error aborts it.
+
+        Raises `RejectedRecords` if topics reject records at once.
+        """
+        deliveries = []
+        rejections: dict[int, DeliveryError] = {}  # by the index of the record
         try:
             with session.state.flushing():
                 for index, record in enumerate(records):
@@ -198,7 +253,7 @@ class MemberTransactions:
                         while (delivery := _try_send(session, record)) is None:
                             await self._producer.ready()
                     except DeliveryError as error:
-                        if error.code not in RECORD_ERRORS:
+                        if error.code not in self._rejections:
                             raise
                         rejections[index] = error  # go on, so that one attempt finds all such records
                     else:
@@ -209,13 +264,18 @@ class MemberTransactions:
         except BaseException:
             await session.abort()
             raise
-        try:
-            await session.commit(offsets, before_commit)
-        except KafkaError as error:
-            if error.code in RECORD_ERRORS:
-                errors = [delivery.exception() for delivery in deliveries]
-                raise RejectedRecords(error, records, errors) from None
-            raise
+        return deliveries
+
+    def _find_rejected(
+        self, records: Sequence[EncodedRecord], deliveries: Sequence[Delivery]
+    ) -> RejectedRecords | None:
+        """Return which records their topics have rejected in a transaction that has failed. None if there are none."""
+        errors: list[DeliveryError | None] = []
+        for delivery in deliveries:
+            error = delivery.exception()
+            errors.append(error if error is not None and error.code in self._rejections else None)
+        first_error = next(filter(None, errors), None)
+        return None if first_error is None else RejectedRecords(first_error, records, errors)
 
 
 def _try_send(session: TransactionalSession, record: EncodedRecord) -> Delivery | None:

@@ -258,8 +258,7 @@ async def test_the_jobs_of_a_record_with_a_rejected_job_have_no_status(url: str,
         all_ids = {job_id for ids in ids_by_size.values() for job_id in ids}
         ids_with_status = {job_id for job_id in all_ids if await load_state(app, job_id)}
         assert ids_with_status == {dict(record.headers)["job-id"].decode() for record in stored_records}
-        # Outside of `with record:`, a rejected job fails all records of the batch.
-        assert len(ids_with_status) == (0 if sends == "for the batch" else 4)
+        assert len(ids_with_status) == 4
         with pytest.raises(JobError, match="There is no job with this id"):
             await app.job(ids_by_size[3_000][-1]).result()
 

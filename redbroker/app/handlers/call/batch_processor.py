@@ -13,7 +13,6 @@ import copy
 import itertools
 import logging
 from collections.abc import Coroutine, Iterable, Sequence
-from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from redbroker.app.calls.attempt_errors import find_bound_variables, release_after_attempt
@@ -28,10 +27,9 @@ from redbroker.app.handlers.call.failed_attempts import FailedRecord
 from redbroker.app.handlers.call.processor import CallParts, Processor
 from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.partition_work import Failure, NotDone
-from redbroker.app.sending.result_buffer import Source
+from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import Reminders
 from redbroker.base.types import TopicPartition
-from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.failure_headers import find_earlier_attempts
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
@@ -176,8 +174,12 @@ class BatchProcessor(Processor):
         try:
             with fork_scope():  # what the handler tells Sentry about one record must not stick to the others
                 returned = self._match_results(records, await self._handler.run(values, context, results))
+            if results is not None:
+                results.close()
+                await self._dry_run_shared_sends(results, records)
         except Exception as error:
             batch_error = error
+            returned = {}
         finally:
             end_records(records)
             if results is not None:
@@ -247,6 +249,8 @@ class BatchProcessor(Processor):
         unsettled: Sequence[BatchRecord] = call.records
         while unsettled:
             await self._send_results(call, unsettled)
+            if call.results is not None and call.error is None:
+                await self._dry_run_own_sends(call.results, unsettled)
             current, later = self._cut_after_failures(unsettled)
             succeeded += [record for record in current if record.error is None]
             await self._settle_failures(call, current, left)
@@ -331,9 +335,7 @@ class BatchProcessor(Processor):
             left.keep_together([record._stored for record in records])
             return
         if call.results is not None:
-            stored_records = [record._stored for record in records]
-            source = Source(stored_records, partial(self._fail_rejected, call.results))
-            call.results.move_to_buffer(records, source)
+            call.results.move_to_buffer(records)
         function = self._functions.names[self._handler]
         self._counts.handled += len(records)
         self._problems.success_counts[function] += len(records)
@@ -388,12 +390,27 @@ class BatchProcessor(Processor):
         except Exception as error:
             record._fail_after_call(error)
 
-    async def _fail_rejected(self, results: BatchResults, rejected: RejectedRecords) -> None:
-        """Fail records after their handler has returned, because the broker has rejected one of their `results`.
+    async def _dry_run_shared_sends(self, results: BatchResults, records: Sequence[BatchRecord]) -> None:
+        """Raise `DeliveryError` if a dry run is needed, and the broker rejects a send outside of `with record:`."""
+        assert self._buffer is not None
+        if results.has_sends_outside_blocks and any(self._buffer.needs_dry_run(record._stored) for record in records):
+            await self._buffer.dry_run(results)
 
-        The buffer of `exactly_once` calls this during a transaction.
-        """
-        await self._retry_or_give_up_all(results.withdraw(rejected))
+    async def _dry_run_own_sends(self, results: BatchResults, records: Sequence[BatchRecord]) -> None:
+        """Fail the first record of each key that needs a dry run, and has a result that the broker rejects."""
+        assert self._buffer is not None
+        if not any(self._buffer.needs_dry_run(record._stored) for record in records):
+            return
+        failed_keys: set[Key] = set()
+        for record in records:
+            key = self._choose_key(record._stored)
+            if record.error is None and key not in failed_keys and self._buffer.needs_dry_run(record._stored):
+                try:
+                    await self._buffer.dry_run(results.results_of(record))
+                except KafkaError as error:
+                    record._fail_after_call(error)
+            if record.error is not None:
+                failed_keys.add(key)
 
 
 def _describe(record: BatchRecord) -> FailedRecord:

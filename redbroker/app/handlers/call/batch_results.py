@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.batch_context import CURRENT_BLOCK, BatchRecord
 from redbroker.app.sending.delayed_job import StoreJob
-from redbroker.app.sending.result_buffer import Encoder, ResultBuffer, Results, Source, StoreStatus
+from redbroker.app.sending.result_buffer import Encoder, ResultBuffer, Results, StoreStatus
 
 if TYPE_CHECKING:
-    from redbroker.client.consumer.rejected_records import RejectedRecords
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.client.types import Sent
 
@@ -32,7 +31,6 @@ class BatchResults(Results):
     def __init__(self, encoder: Encoder, buffer: ResultBuffer, batch: Sequence[BatchRecord]) -> None:
         super().__init__(encoder, f"{buffer.identify(batch[0].record)}/batch")
         self._buffer = buffer
-        self._batch = batch
         self._results_by_record: dict[BatchRecord, Results | None] = dict.fromkeys(batch)
 
     @property
@@ -85,13 +83,11 @@ class BatchResults(Results):
         else:
             block_results.add_status(store_status)
 
-    def move_to_buffer(self, done_records: Sequence[BatchRecord], source: Source) -> None:
+    def move_to_buffer(self, done_records: Sequence[BatchRecord]) -> None:
         """Give the transaction's buffer the sends of the records that are done, then those outside of `with`.
 
-        They are all filed under the last of these records, and stored by the commit that covers them all. `source` is
-        what fails the records later, if the broker rejects one of these sends.
+        They are all filed under the last of these records, and stored by the commit that covers them all.
         """
-        self._batch = done_records
         buffered = self._buffer.results_of(done_records[-1]._stored)
         buffered.first_offset = done_records[0]._stored.offset
         for results in (*map(self._results_by_record.get, done_records), self):
@@ -99,42 +95,7 @@ class BatchResults(Results):
                 buffered.records += results.records
                 buffered.jobs += results.jobs
                 buffered.statuses += results.statuses
-        buffered.keep_source(source)
-
-    def withdraw(self, rejected: RejectedRecords) -> list[BatchRecord]:
-        """Fail the records with a result that the broker has rejected, remove their results, and return them.
-
-        Sends outside of `with record:` may stem from any record. If there are some, one rejection fails all records.
-        """
-        errors = self._find_errors(rejected)
-        withdrawn: list[Results] = []
-        batch_error = rejected.find_error(self.records) or next(iter(errors.values()), None)
-        if self.has_sends_outside_blocks and batch_error is not None:
-            errors = {record: errors.get(record, batch_error) for record in self._batch if record.error is None}
-            withdrawn.append(self)  # this object has the sends outside of `with record:`
-        for record, error in errors.items():
-            record._fail_after_call(error)
-            withdrawn.append(self.results_of(record))
-        self._remove_from_buffer(withdrawn)
-        return list(errors)
-
-    def _find_errors(self, rejected: RejectedRecords) -> dict[BatchRecord, Exception]:
-        """Return the broker's error for each record whose `with` block has sent something that was rejected."""
-        errors: dict[BatchRecord, Exception] = {}
-        for record, results in self._results_by_record.items():
-            if results is not None and (error := results.find_error(rejected)):
-                errors[record] = error
-        return errors
-
-    def _remove_from_buffer(self, withdrawn: list[Results]) -> None:
-        """Take these results out of the transaction's buffer. They are found by identity: two sends can be equal."""
-        withdrawn_ids: set[int] = set()
-        for results in withdrawn:
-            withdrawn_ids.update(map(id, results.records), map(id, results.jobs), map(id, results.statuses))
-        buffered = self._buffer.results_of(self._batch[-1]._stored)
-        buffered.records = [result for result in buffered.records if id(result) not in withdrawn_ids]
-        buffered.jobs = [job for job in buffered.jobs if id(job) not in withdrawn_ids]
-        buffered.statuses = [status for status in buffered.statuses if id(status) not in withdrawn_ids]
+        buffered.keep_source([record._stored for record in done_records])
 
     def _results_of_current_block(self) -> Results | None:
         """Return the results of the record whose `with` runs, or None. Raises RuntimeError if the handler has ended."""

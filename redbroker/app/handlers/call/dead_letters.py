@@ -15,7 +15,7 @@ from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.sending.result_buffer import ResultBuffer
+from redbroker.app.sending.result_buffer import CopySender, ResultBuffer
 from redbroker.app.sending.sender import Sender
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.error_text import parse_error_location
@@ -155,7 +155,7 @@ class DeadLetters:
 
     def _choose_sender(self, record: ConsumerRecord) -> ByteSender:
         """Return what sends the dead letter of a record. With `exactly_once`, it is stored with the offset."""
-        return self._sender if self._buffer is None else self._buffer.results_of(record)
+        return self._sender if self._buffer is None else CopySender(self._buffer, record)
 
     def _find_waiting_offset_before(self, record: ConsumerRecord) -> int | None:
         """Return the offset of an earlier record that waits, if no commit can cover `record` until that one is done.

@@ -23,7 +23,7 @@ from redbroker.app.handlers.call.retry_log import RetryLog
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
-from redbroker.app.sending.result_buffer import ResultBuffer
+from redbroker.app.sending.result_buffer import CopySender, ResultBuffer
 from redbroker.app.sending.sender import Sender
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import choose_retry_topic
@@ -84,25 +84,18 @@ class FailedAttempts:
         is_allowed = self._retry.again(failed.attempt, failed.error)
         return is_allowed and not self._requested_records.is_given_up(failed.record)
 
-    async def retry_or_give_up(
-        self,
-        failed: FailedRecord,
-        *,
-        handler: Handler | None = None,
-        is_last: bool = False,
-    ) -> Failure | None:
+    async def retry_or_give_up(self, failed: FailedRecord, *, handler: Handler | None = None) -> Failure | None:
         """Give a failed record its next attempt, or else make it a dead letter.
 
         Return how the record must wait in its place, or None if it is done.
 
         handler  the one that has failed, if that is known
-        is_last  whether the record gets no further attempt, whatever the option `retry` says
         """
         self._chain.note_failure(failed.record, failed.error)
-        has_next_attempt = not is_last and self.has_next_attempt(failed)
+        has_next_attempt = self.has_next_attempt(failed)
         self._note_problem(failed, handler, has_next_attempt=has_next_attempt)
         if not has_next_attempt:
-            return await self._give_up(failed, is_last=is_last)
+            return await self._give_up(failed)
         waiting: Failure | None
         if self._retry.keep_order:  # it waits in memory, and holds up the later records of its key
             waiting = self._describe_wait(failed)
@@ -129,13 +122,13 @@ class FailedAttempts:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    async def _give_up(self, failed: FailedRecord, *, is_last: bool) -> Failure | None:
+    async def _give_up(self, failed: FailedRecord) -> Failure | None:
         """Make a record a dead letter. If that is refused, return how it waits.
 
         A record that only an operator has given up then keeps its attempts, because one of them may still succeed.
         """
         waiting = await self._dead_letters.store(failed.record, failed.error)
-        if waiting is None or is_last or not self._retry.again(failed.attempt, failed.error):
+        if waiting is None or not self._retry.again(failed.attempt, failed.error):
             return waiting
         return self._describe_wait(failed)._replace(refusal=waiting.refusal)
 
@@ -160,7 +153,7 @@ class FailedAttempts:
         number = min(failed.attempt, USUAL_ATTEMPTS_MAX)
         topic = choose_retry_topic(subscription.topic.name, subscription.group, number, existing_topics)
         name = self.format_origin(record)
-        sender = self._sender if self._buffer is None else self._buffer.results_of(record)
+        sender = self._sender if self._buffer is None else CopySender(self._buffer, record)
         try:
             await send_copy(sender, topic, record, headers, name)
         except KafkaError as refusal:

@@ -4,21 +4,17 @@ This code runs for each record. A record that succeeds passes few functions, bec
 """
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.fault_rule import Call
 from redbroker.app.calls.handler import Handler
-from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.handlers.call.failed_attempts import FailedRecord
 from redbroker.app.handlers.call.processor import CallParts, Processor
 from redbroker.app.handlers.call.result_sender import PendingResult, ResultSender
 from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.handlers.order.partition_work import NotDone
-from redbroker.app.sending.result_buffer import Results, Source
 from redbroker.base.types import TopicPartition
-from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.failure_headers import (
     find_earlier_attempts,
 )
@@ -109,8 +105,9 @@ class RecordProcessor(Processor):
                     await context.send(result_topic, result, key=decoded.key)
             if results is not None:
                 results.close()
-                # The broker may still reject a result in the transaction. `_fail_rejected` then fails the record.
-                results.keep_source(Source([record], partial(self._fail_rejected, record, context.attempt, results)))
+                assert self._buffer is not None
+                if self._buffer.needs_dry_run(record):
+                    await self._buffer.dry_run(results)
         except Exception as error:
             self._discard_results(record)
             await self._use_attempt(FailedRecord(record, context.attempt, error), handler, span)
@@ -147,20 +144,3 @@ class RecordProcessor(Processor):
         """Drop what a failed attempt has sent, with `exactly_once`. Without it, those records are stored already."""
         if self._buffer is not None:
             self._buffer.discard(record)
-
-    async def _fail_rejected(
-        self, record: ConsumerRecord, attempt: int, results: Results, rejected: RejectedRecords
-    ) -> None:
-        """Fail a record after its handler has returned, because the broker has rejected one of its `results`.
-
-        The buffer of `exactly_once` calls this during a transaction. The record's retry or dead letter takes the place
-        of its results. With `keep_order` it has no further attempt, because later records of its key may have run.
-        """
-        assert self._buffer is not None
-        error = results.find_error(rejected)
-        assert error is not None
-        subscription = self._subscription
-        keeps_order = bool(subscription.retry.keep_order)
-        self._buffer.begin(record)  # drops its results
-        with LogFields(describe_record, record, subscription.topic.name, subscription.group):
-            await self._failed_attempts.retry_or_give_up(FailedRecord(record, attempt, error), is_last=keeps_order)

@@ -18,6 +18,7 @@ from redbroker.app.handlers.commit.deliveries import NO_DELIVERIES, Deliveries, 
 from redbroker.app.handlers.commit.done_notes import DELIVERY_CHARACTERS, METADATA_MAX, DoneNotes
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.metadata.configs import METADATA_MIN
 
@@ -82,6 +83,7 @@ class SubscriptionCommits:
     counts_deliveries    whether deliveries are counted; they are useless without a dead-letter topic
     fast_recovery        whether a backlog of single records shares one commit, instead of being counted in one each
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
+    take_back            lets the records run again whose results a broker has rejected in such a commit
     batch                the most records in one call of the handler
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
     """
@@ -97,6 +99,7 @@ class SubscriptionCommits:
         counts_deliveries: bool,
         fast_recovery: bool = False,
         buffer: ResultBuffer | None = None,
+        take_back: Callable[[RejectedRecords], None] = lambda _: None,
         batch: int = 1,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
     ) -> None:
@@ -111,6 +114,7 @@ class SubscriptionCommits:
         self._counts_deliveries = counts_deliveries
         self._fast_recovery = fast_recovery
         self._buffer = buffer
+        self._take_back = take_back
         self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
         self._restart_positions = {} if restart_positions is None else restart_positions
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
@@ -357,24 +361,39 @@ class SubscriptionCommits:
         """
         owned_before = dict(self.partitions)
         async with self._commit_lock:
-            now_s = asyncio.get_running_loop().time
-            began_s = now_s()
-            step_ms = (DELIVERY_COMMIT_MS if timeout_ms is None else timeout_ms) / 3
-            # Each wait in the next two steps may take a third of the time. The commit itself gets at least a third.
-            inherited_deliveries = await self._load_inherited_deliveries(step_ms)
-            await self._renew_notes(closing, step_ms)
-            if timeout_ms is not None:
-                timeout_ms -= min(2 * step_ms, (now_s() - began_s) * 1000)
-            offsets = {  # without those of partitions that were lost during the wait for the lock
-                partition: offset
-                for partition, offset in offsets.items()
-                if self.partitions.get(partition) is owned_before.get(partition)
-            }
-            for partition in self.partitions.keys() & closing:
-                self.partitions[partition].close()
-            changes = self._collect_changes(offsets, inherited_deliveries)
-            if changes:
-                await self._store(changes, timeout_ms)
+            while True:  # it ends, because later results get a dry run: see `ResultBuffer.needs_dry_run`
+                try:
+                    await self._commit_once(offsets, timeout_ms, closing, owned_before)
+                    return
+                except RejectedRecords as rejected:
+                    self._take_back(rejected)
+
+    async def _commit_once(
+        self,
+        offsets: Mapping[TopicPartition, int],
+        timeout_ms: float | None,
+        closing: Collection[TopicPartition],
+        owned_before: Mapping[TopicPartition, OwnedPartition],
+    ) -> None:
+        """Make one attempt of `commit`, whose `offsets` are those of the partitions in `owned_before`."""
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        step_ms = (DELIVERY_COMMIT_MS if timeout_ms is None else timeout_ms) / 3
+        # Each wait in the next two steps may take a third of the time. The commit itself gets at least a third.
+        inherited_deliveries = await self._load_inherited_deliveries(step_ms)
+        await self._renew_notes(closing, step_ms)
+        if timeout_ms is not None:
+            timeout_ms -= min(2 * step_ms, (now_s() - began_s) * 1000)
+        offsets = {  # without those of partitions that were lost meanwhile
+            partition: offset
+            for partition, offset in offsets.items()
+            if self.partitions.get(partition) is owned_before.get(partition)
+        }
+        for partition in self.partitions.keys() & closing:
+            self.partitions[partition].close()
+        changes = self._collect_changes(offsets, inherited_deliveries)
+        if changes:
+            await self._store(changes, timeout_ms)
 
     async def _renew_notes(self, closing: Collection[TopicPartition], timeout_ms: float) -> None:
         """Bring the notes of done records up to date, unless a transaction that has timed out still uses them."""
@@ -430,10 +449,10 @@ class SubscriptionCommits:
                 changes[partition] = OffsetAndMetadata(position, self._add_notes(metadata, partition, position))
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
-            done_offset = offsets.get(partition, 0)
+            done_offset = max(owned.offset, offsets.get(partition, 0))
             if self._buffer is not None:
+                done_offset = self._stop_at_unfinished(partition, done_offset)
                 done_offset = self._buffer.move_before_batches(partition, done_offset)
-            done_offset = max(owned.offset, done_offset)
             owned.advance_to(self._consumer.commits.apply_resets(partition, done_offset))
             metadata = ""
             if self._counts_deliveries:
@@ -442,6 +461,13 @@ class SubscriptionCommits:
             if not owned.is_stored(commit):
                 changes[partition] = commit
         return changes
+
+    def _stop_at_unfinished(self, partition: TopicPartition, offset: int) -> int:
+        """Return `offset`, or that of an earlier record which was done, and runs again because of a rejected result."""
+        backlog = self._done_notes.get_backlog(partition)
+        if backlog is None or not backlog.unfinished:
+            return offset
+        return min(offset, backlog.unfinished[0])
 
     def _add_notes(self, metadata: str, partition: TopicPartition, offset: int) -> str:
         """Return the whole metadata of a commit at `offset`, which begins with the delivery counts in `metadata`.
@@ -464,6 +490,7 @@ class SubscriptionCommits:
     def _shrink_notes(self) -> None:
         """Keep to the least metadata that a cluster may allow, because this one has rejected a commit as too long."""
         self.skipped_events.shrink()
+        self._done_notes.shrink()
         for partition, owned in self.partitions.items():
             self._done_notes.go_back(partition, owned.last_stored)
 
@@ -488,6 +515,8 @@ class SubscriptionCommits:
         for partition, owned in owned_before.items():
             owned.note_stored(changes[partition])
         still_owned = [key for key, owned in owned_before.items() if self.partitions.get(key) is owned]
+        for partition in still_owned:
+            self.skipped_events.note_stored(partition, commits[partition].offset)
         self._done_notes.delete_unused_journals({partition: commits[partition].metadata for partition in still_owned})
 
     async def _send(self, commits: Mapping[TopicPartition, OffsetAndMetadata], timeout_ms: float | None) -> None:

@@ -4,7 +4,7 @@ A commit gets a note if records are done behind one that has failed or is slow. 
 and a large one is a journal. Apache Kafka has no journals. There, a partition `is_full` before its note outgrows the
 metadata, and is read no further.
 
-A note is only ever replaced by one that says more. If the new one cannot be stored, the old one stays.
+A stored note is only ever replaced by one that says more. If the new one cannot be stored, the old one stays.
 """
 
 import asyncio
@@ -172,16 +172,19 @@ class DoneNotes:
                 for name in notes.journal.give_up_unused(metadata):
                     self._bookkeeping.add(partial(self._journals.delete, self._group, partition, name))
 
-    def go_back(self, partition: TopicPartition, last_stored: OffsetAndMetadata | None) -> None:
-        """Make shorter notes of done records from now on, because the cluster has rejected a commit as too long.
-
-        Until there is a new note, commits repeat one that the cluster has accepted: that of `last_stored`, this
-        member's last successful commit, or else that of the previous owner, if this member follows it.
-        """
+    def shrink(self) -> None:
+        """Make shorter notes from now on, because the cluster has rejected a commit as too long."""
         self._metadata_max = METADATA_MIN
+
+    def go_back(self, partition: TopicPartition, last_stored: OffsetAndMetadata | None) -> None:
+        """Drop what the notes of a partition have said since `last_stored`, this member's last successful commit.
+
+        Until there is a new note, commits repeat its note, or else the one that this member has inherited.
+        """
         notes = self._partitions.get(partition)
         if notes is None:
             return
+        notes.journal.begin_anew()
         start_commit = self._consumer.commits.start_commits.get(partition)
         if last_stored is not None:
             notes.go_back_to(Note.parse(last_stored.offset, last_stored.metadata))
@@ -191,6 +194,11 @@ class DoneNotes:
             notes.go_back_to(NO_NOTE)
 
     # --- state ---------------------------------------------------------------------------------------------------
+
+    def get_backlog(self, partition: TopicPartition) -> Backlog | None:
+        """Return the backlog of an owned partition, also during its last commit. None if no record has arrived."""
+        notes = self._partitions.get(partition)
+        return None if notes is None else notes.backlog
 
     def is_ahead(self, partition: TopicPartition) -> bool:
         """Return whether records may run far ahead of the committed offset: one has failed, is slow, or was done."""

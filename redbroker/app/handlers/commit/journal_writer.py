@@ -64,6 +64,10 @@ class JournalWriter:
         self._stored_end = note.own_end
         return pointer
 
+    def begin_anew(self) -> None:
+        """Let the next write begin a new journal, because no entry can take back what an earlier one calls done."""
+        self._current = None
+
     def contains(self, offset: int, _key: bytes | None) -> bool:
         """Return whether the last stored note says that this member has done a record."""
         progress = self._progress

@@ -4,11 +4,13 @@
 passed its record. So if the process is killed, the next member neither misses an event nor counts it again.
 """
 
+import copy
 import secrets
 import time
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from redbroker.engine.rules.skipped_events import (
@@ -26,6 +28,17 @@ class TakenCopy(NamedTuple):
     offset: int
     range_id: str
     cursor: Cursor
+
+
+@dataclass
+class _Unstored:
+    """What has entered a ledger for commits up to `offset`, which are not stored yet, and the ledger before that."""
+
+    earlier_ledger: Ledger
+    offset: int
+    skips: list[tuple[int, str]] = field(default_factory=list)
+    taken_copies: list[TakenCopy] = field(default_factory=list)
+    undecodable_count: int = 0
 
 
 class PartitionLedger:
@@ -55,6 +68,7 @@ class PartitionLedger:
         """The resent events that the handler has got, and that are not in the ledger yet."""
         self.cursors: dict[str, Cursor | None] = {}
         """For each range of which a copy has arrived: its cursor after the taken copies; None if none can be taken."""
+        self._unstored: _Unstored | None = None
 
     @property
     def reset_limit(self) -> ResetLimit | None:
@@ -80,15 +94,41 @@ class PartitionLedger:
         has_events = self._undecodable_count or self.skips or self._taken_copies
         if not has_events and reset_limit == self._ledger.reset_limit:
             return
+        if self._unstored is None:
+            self._unstored = _Unstored(copy.deepcopy(self._ledger), offset)
+        unstored = self._unstored
+        unstored.offset = offset
         self._ledger.reset_limit = reset_limit
         if self._undecodable_count:  # also those after `offset`: if the commit lists them as done, none is read again
             self._ledger.count_drops("failed", self._undecodable_count, int(time.time() * 1000))
+            unstored.undecodable_count += self._undecodable_count
             self._undecodable_count = 0
-        self._store_skips(offset)
+        passed_count = bisect_left(self.skips, (offset,))
+        unstored.skips += self.skips[:passed_count]
+        self._store_skips(passed_count)
         while self._taken_copies and self._taken_copies[0].offset < offset:
-            copy = self._taken_copies.popleft()
-            self._ledger.cursors[copy.range_id] = copy.cursor
+            taken = self._taken_copies.popleft()
+            unstored.taken_copies.append(taken)
+            self._ledger.cursors[taken.range_id] = taken.cursor
         self.encoded = self._ledger.encode()
+
+    def note_stored(self, offset: int) -> None:
+        """Note that a commit at `offset` has succeeded, so that `go_back` need not undo what that has stored."""
+        if self._unstored is not None and self._unstored.offset <= offset:
+            self._unstored = None
+
+    def go_back(self) -> None:
+        """Undo `advance` for the commits that are not stored, because the next one has a lower offset."""
+        unstored = self._unstored
+        if unstored is None:
+            return
+        self._unstored = None
+        self._ledger = unstored.earlier_ledger
+        self._undecodable_count += unstored.undecodable_count
+        self._taken_copies.extendleft(reversed(unstored.taken_copies))
+        for offset, type_name in unstored.skips:
+            self.note_skip(offset, type_name)
+        self.shrink(self._characters_max)
 
     def shrink(self, characters_max: int) -> None:
         """Keep the ranges of skipped events within so many characters from now on."""
@@ -96,13 +136,12 @@ class PartitionLedger:
         self._ledger.shrink(characters_max)
         self.encoded = self._ledger.encode()
 
-    def _store_skips(self, end_offset: int) -> None:
-        """Move the skipped events before `end_offset` from `skips` into the ledger, which the next commit stores.
+    def _store_skips(self, passed_count: int) -> None:
+        """Move so many of the first skipped events from `skips` into the ledger, which the next commit stores.
 
         The ledger has ranges of offsets in which all events of one type were skipped, so that they can be resent. Each
         event extends the last range of its type, or else begins a new one.
         """
-        passed_count = bisect_left(self.skips, (end_offset,))
         if not passed_count:
             return
         for offset, type_name in self.skips[:passed_count]:
@@ -126,10 +165,10 @@ class PartitionLedger:
         """Note where the resent events of a range continue. With None, no copy of them can be taken."""
         self.cursors[range_id] = cursor
 
-    def take_copy(self, copy: TakenCopy) -> None:
+    def take_copy(self, taken: TakenCopy) -> None:
         """Note that the handler gets a resent event. The cursor after it is stored when a commit passes its offset."""
-        self.cursors[copy.range_id] = copy.cursor
-        self._taken_copies.append(copy)
+        self.cursors[taken.range_id] = taken.cursor
+        self._taken_copies.append(taken)
 
     def keep_cursors(self, range_ids: Collection[str]) -> None:
         """Forget the cursors of all other ranges, because no commit of the group has these any more."""

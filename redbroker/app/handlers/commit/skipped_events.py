@@ -103,6 +103,11 @@ class SkippedEvents:
         ledger.advance(offset, reset_limit)
         return ledger.encoded
 
+    def note_stored(self, partition: TopicPartition, offset: int) -> None:
+        """Note that a commit at `offset` has succeeded."""
+        if ledger := self.ledgers.get(partition):
+            ledger.note_stored(offset)
+
     def measure_ledger(self, partition: TopicPartition) -> int:
         """Return how many characters of the metadata must be left for the ledger, which may yet grow."""
         ledger = self.ledgers.get(partition)

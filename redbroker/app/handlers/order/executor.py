@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch
 from redbroker.app.handlers.order.backlog import Backlog
 from redbroker.app.handlers.order.item import Item, Key
+from redbroker.app.handlers.order.key_guard import RunningHandler
 from redbroker.app.handlers.order.partition_work import Limits, NotDone, PartitionWork
 from redbroker.app.handlers.order.waits import FindFunction, Streak, Wait
 from redbroker.base.background import cancel_and_wait
@@ -57,6 +58,8 @@ class _Call:
     """When it began, on the app's clock, which a test can advance."""
     timed_from_s: float
     """Since when it counts for `Executor.oldest_s`, in real time."""
+    is_in_vain: bool = False
+    """Whether its records must run again whatever its outcome, because an earlier one of their keys does."""
 
 
 @dataclass(slots=True)
@@ -345,6 +348,25 @@ class Executor:
         for work in works:
             self._reschedule(work)
 
+    def start_over(self, partition: TopicPartition, keys: Collection[Key]) -> list[RunningHandler]:
+        """Let these keys continue with their first records, which were done, and are back in the backlog.
+
+        Return the running calls of these keys. Their records will run again, too.
+        """
+        work = self._works.get(partition)
+        if work is None:  # it is removed, so its next owner runs them
+            return []
+        all_keys = set(keys)
+        calls_in_vain = []
+        for task, call in self._running.items():
+            if call.work is work and any(item.key in keys for item in call.items):
+                call.is_in_vain = True
+                all_keys.update(item.key for item in call.items)
+                calls_in_vain.append((task, [item.record for item in call.items]))
+        work.end_waits(all_keys)
+        asyncio.get_running_loop().call_soon(self._reschedule, work, context=self._context)
+        return calls_in_vain
+
     def wake_suspects(self, keys: list[Any]) -> None:
         """Let keys run again that have failed with an error of `outage_on`, because other calls have succeeded.
 
@@ -475,6 +497,8 @@ class Executor:
                 work.free_slot(call.items)
         elif (error := task.exception()) is not None and not isinstance(error, NotDone):
             self.failure = self.failure or error
+        elif call.is_in_vain:
+            work.end_call(call.items, call.began_s, not_done=NotDone([], [item.record for item in call.items]))
         elif has_ended_in_release and error is not None:
             work.put_back_overtaken(call.items[0], error)
         elif has_ended_in_release:

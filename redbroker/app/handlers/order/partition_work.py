@@ -1,7 +1,7 @@
 """What the executor knows of one partition: which call may start, and what the end of a call means for its records."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
 from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch
@@ -246,6 +246,17 @@ class PartitionWork:
         if len(self.waiting.waits) != earlier_wait_count:
             self._on_wait()  # so that operators get a new report of the waiting keys
         return done_items
+
+    def end_waits(self, keys: Collection[Key]) -> None:
+        """Let these keys run from their first record on, because earlier records are back in the backlog."""
+        if isinstance(self.waiting, WaitingPartition):  # it has chosen records that may not be the first any more
+            for key in list(self.backlog.held_keys):
+                self.backlog.let_go(key)
+            self.waiting = WaitingKeys(self.backlog, self._shared_streak, self._limits.parallel, self._find_function)
+        for key in keys:
+            self.waiting.forget(key)
+            self._watch.forget((self.partition, key))
+        self._on_wait()
 
     def free_slot(self, items: list[Item]) -> None:
         """Let further calls start, also with the key of this one, whatever has become of its records."""

@@ -4,7 +4,7 @@ first_offset            first_unfinished             done_end                rea
      │      all done           │     some are done      │      none is done      │    not read yet
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Sequence
 
 from redbroker.app.handlers.order.item import Item
@@ -65,6 +65,11 @@ class Progress:
         self.done_count += count
         if items[0].offset < self._collected_end:  # the stored list of done records (the journal) must add these
             self.newly_done.update(item.offset for item in items if item.offset < self._collected_end)
+
+    def reopen(self, offset: int) -> None:
+        """Note that a record which was done must run again. The journal of done records must then begin anew."""
+        insort(self.unfinished, offset)
+        self.newly_done.discard(offset)
 
     # --- for the journal, which stores only what has changed since its last entry --------------------------------
 

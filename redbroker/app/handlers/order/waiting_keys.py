@@ -179,6 +179,12 @@ class WaitingKeys:
             self._shared_streak.end()
         self._backlog.hold(key)
 
+    def forget(self, key: Key) -> None:
+        """Let the records of a key become ready, because the one that has failed is not its first any more."""
+        self._stop_waiting(key)
+        self.waits.pop(key, None)
+        self._backlog.let_go(key)
+
     def note_end(self, items: Iterable[Item]) -> None:
         """Note that the call of these records has ended, after `note_done` or `note_failure`."""
         self._running_probes.difference_update(item.key for item in items)

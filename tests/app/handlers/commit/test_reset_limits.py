@@ -270,4 +270,4 @@ async def test_a_rejected_result_lets_the_records_before_it_be_committed_with_th
     commit = (await connection.engine.offsets.fetch("g"))[FIRST]
     assert commit.offset == 1
     assert calls.count("10") == 1
-    assert parse_ledger(commit.metadata).reset_limit == ResetLimit(partition_count=1)
+    assert parse_ledger(commit.metadata).reset_limit == ResetLimit(partition_count=1, held_end=2)
