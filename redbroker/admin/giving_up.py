@@ -6,6 +6,7 @@ Only the member that has the record can do that. It finds the request when it ne
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.groups import load_snapshot
+from redbroker.admin.reports import catalog
 from redbroker.admin.reports.waiting_keys import WaitingKeyRow, format_position
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -55,6 +56,12 @@ async def load_key_snapshot(cluster: Cluster, group: str) -> GroupSnapshot:
             ErrorCode.INVALID_REQUEST,
             f"{group} is a queue or share group, which has no waiting keys. Fix: `{run_command}` tries the retrying"
             " jobs of a queue now, and `redbroker queue cancel` drops a job.",
+        )
+    if await cluster.load_report(catalog.GROUP_IS_APPLICATION, group):
+        raise KafkaError(
+            ErrorCode.INVALID_REQUEST,
+            f"{group} is a stream application, whose records no command gives up or retries. Fix: deploy it with a"
+            " corrected function, or with dlq=… or on_failure='skip' for the stream. It then tries the record at once.",
         )
     return snapshot
 

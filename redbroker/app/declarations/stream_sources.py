@@ -78,8 +78,9 @@ class StreamSources(ABC):
         partitions  the number of partitions, if the app creates the topic
         timestamp   a function that returns the time of a value: ms since 1970, or a datetime with a time zone. Default:
                     the time of the record
-        on_failure  what happens to a record that cannot be decoded, or for which a function raises: `raise` (stops the
-                    app), `skip` (counted) or `dead-letter`, the default with a `dlq`. It changes no state
+        on_failure  what happens to a record that cannot be decoded, or for which a function raises: `raise` (its task
+                    waits, and tries it again until it succeeds), `skip` (counted) or `dead-letter`. Default: `raise`,
+                    or `dead-letter` with a `dlq`. A failed record changes no state
         dlq         the dead-letter topic for such records
 
         orders = app.stream("orders", timestamp=lambda order: order["created_ms"])

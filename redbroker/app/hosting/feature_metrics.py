@@ -23,6 +23,8 @@ OPERATION_COUNTERS = {
 }
 APPLICATION_GAUGES = {
     "tasks": "Tasks of this process.",
+    "held_tasks": "Tasks of this process that a failure holds.",
+    "held_s": "How long the oldest failure has held its task; 0 if none does.",
     "lag_records": "Records that the tasks have not processed.",
     "lag_s": "Age of the oldest record that is fetched and not yet processed.",
     "undelivered": "Batches of outputs that are stored, and not yet in their topics.",
@@ -31,7 +33,7 @@ STORE_GAUGES = {
     "entries": "Entries of a store in the tasks of this process.",
     "bytes": "Redis memory of these entries.",
 }
-METRIC_NAMES = {"lag_s": "lag_seconds", "undelivered": "undelivered_batches"}
+METRIC_NAMES = {"held_s": "held_seconds", "lag_s": "lag_seconds", "undelivered": "undelivered_batches"}
 """The names of the gauges that differ from their keys in `health`."""
 
 

@@ -1,4 +1,4 @@
-"""Skips records that streams cannot process, makes dead letters of them, or stops the app: as each source says.
+"""Skips records that streams cannot process, makes dead letters of them, or holds their task: as each source says.
 
 Dead letters look like those of subscriptions, with the application id as their group. So `redbroker dlq` shows them and
 sends them again.
@@ -9,27 +9,28 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.app.calls.outage_watch import format_reason
 from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
-from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.tracebacks import release_frames
 from redbroker.base.troubles import SKIPPED_S, Line, Owner, TroubleKey, Troubles
-from redbroker.base.types import format_record_position
+from redbroker.base.types import ConsumerRecord, format_record_position
 from redbroker.client.failure_headers import build_failure_headers, parse_history
 from redbroker.client.values.any_value import ANY, decode_value
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.features.streams.app.repetition import find_repetition
 from redbroker.features.streams.plan.nodes import Node
-from redbroker.features.streams.run.failures import DeadLetter, Failures, Repetition
+from redbroker.features.streams.run.failures import DeadLetter, Failures, Hold, Repetition, TaskFailure
 
 if TYPE_CHECKING:
     from redbroker.app.calls.noted_failures import NotedFailures
-    from redbroker.base.types import ConsumerRecord
     from redbroker.client.clock import Clock
     from redbroker.features.streams.plan.nodes import OnFailure, Source
     from redbroker.features.streams.plan.plan import Plan
 
 
 log = logging.getLogger(__name__)
+
+RETRIED = "Its task waits, and tries again."
 
 
 def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) -> OnFailure:
@@ -51,7 +52,7 @@ def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) ->
 
 
 def suggest_string_values(source: Source, record: ConsumerRecord, error: Exception) -> str:
-    """Return a hint to append to an error message if a function expected a string but got JSON. Otherwise return "".
+    """Return a sentence with a hint if a function expected a string but got JSON. Otherwise return "".
 
     In a topic without a declared type, a line of text such as `42` is decoded as JSON. The function then fails with an
     AttributeError when it calls a method of `str` on that value.
@@ -64,7 +65,7 @@ def suggest_string_values(source: Source, record: ConsumerRecord, error: Excepti
     value = decode_value(ANY, record.value, record.headers)
     if isinstance(value, str) or value != error.obj:
         return ""
-    return f". The value is read as JSON. If all values are text: value=str for the stream of {source.topic}"
+    return f"The value is read as JSON. If all values are text: value=str for the stream of {source.topic}"
 
 
 def _format_sources(sources: Sequence[Source]) -> str:
@@ -76,8 +77,18 @@ def _format_sources(sources: Sequence[Source]) -> str:
     return " and ".join(names)
 
 
+def describe_hold(hold: Hold) -> str:
+    """Return what holds a task, and the way out."""
+    failure = hold.failure
+    reason = f"{format_error(failure.error)}{format_error_location(failure.error)}".rstrip(".")
+    return f"{failure.message}: {reason}. {RETRIED} {failure.remedy}"
+
+
 class StreamFailures(Failures):
-    """Decides about failed records as the app has declared for each source, with `on_failure` and `dlq`."""
+    """Decides about failed records as the app has declared for each source, with `on_failure` and `dlq`.
+
+    test_failures   within `app.test()`: gets the record and the error of each failure
+    """
 
     def __init__(
         self,
@@ -170,27 +181,31 @@ class StreamFailures(Failures):
     def handle(
         self, origins: Sequence[Source], record: ConsumerRecord, error: Exception, name: str = ""
     ) -> DeadLetter | None:
-        """Log a failed record, and return its dead letter, or None to skip it. Raises INVALID_RECORD to stop the app.
+        """Log a failed record, and return its dead letter, or None to skip it. Or raise TaskFailure, to hold its task.
 
         `origins` are the sources from which the record can have come. The strictest `on_failure` among them decides:
         "raise" before "dead-letter" before "skip". `name` is what messages call the record; by default its position.
         """
+        if isinstance(error, TaskFailure):  # of a timer that was due before the record
+            raise error
         name = name or format_record_position(record.topic, record.partition, record.offset)
         # This is empty if the record is from an internal topic.
         own_sources = [source for source in origins if source.topic == record.topic]
+        hint = suggest_string_values(own_sources[0], record, error) if own_sources else ""
+        holding_sources = [source for source in origins if source.on_failure == "raise"]
+        if holding_sources:
+            remedy = (
+                "Correct the function. If the record can never succeed, deploy with dlq=… or on_failure='skip' for"
+                f" {_format_sources(holding_sources)}."
+            )
+            if hint:
+                remedy = f"{hint}. {remedy}"
+            raise TaskFailure(f"{name} cannot be processed", error, remedy=remedy, record=record)
         history = parse_history(record if own_sources else record._replace(headers=()))
         if self._test_failures is not None:
             self._test_failures.add(self._application_id, history, record, error)
-        hint = suggest_string_values(own_sources[0], record, error) if own_sources else ""
-        reason = f"{format_error(error)}{format_error_location(error)}{hint}"
-        stopping_sources = [source for source in origins if source.on_failure == "raise"]
-        if stopping_sources:
-            raise KafkaError(
-                ErrorCode.INVALID_RECORD,
-                f"{name} cannot be processed: {reason}. The streams stop before it. Fix: correct the function or the"
-                f" record, or set dlq=… or on_failure='skip' for {_format_sources(stopping_sources)}.",
-            ) from error
-        reason = ". ".join([reason, *getattr(error, "__notes__", ())])
+        sentences = [f"{format_error(error)}{format_error_location(error)}", hint, *getattr(error, "__notes__", ())]
+        reason = ". ".join(filter(None, sentences))
         dlq = next((source.dlq for source in own_sources or origins if source.on_failure == "dead-letter"), None)
         exc_info = self._tracebacks.share(error, name)
         if dlq is None:
@@ -208,6 +223,44 @@ class StreamFailures(Failures):
         headers = build_failure_headers(record, error, self._application_id, before=history._replace(attempts=0))
         self._release_frames(error)
         return DeadLetter(dlq, headers, self._clock.now_ms())
+
+    def report_hold(self, hold: Hold) -> None:
+        """Put a held task on the list of problems. Log its first attempt with the traceback, and then reminders."""
+        failure = hold.failure
+        description = describe_hold(hold)
+        exc_info = self._tracebacks.share(failure.error, self._name_task(hold)) if hold.attempts == 1 else None
+        self._troubles.note(
+            self._build_key(hold),
+            "stopped",
+            Line(log, logging.ERROR, "%s", description, exc_info=exc_info),
+            reason=f"{failure.message}: {format_reason(failure.error)}",
+            remedy=f"{RETRIED} {failure.remedy}",
+            count=1,
+            reminder=Line(log, logging.ERROR, "After %d attempts: %s", hold.attempts, description),
+        )
+        if self._test_failures is not None:
+            record = failure.record or self._build_placeholder(hold)
+            origin = parse_history(record._replace(headers=()))
+            self._test_failures.add(self._application_id, origin, record, failure.error)
+        self._release_frames(failure.error)
+
+    def end_hold(self, hold: Hold) -> None:
+        """Take a held task off the list of problems."""
+        line = Line(log, logging.INFO, "The failure has ended, so %s goes on.", self._name_task(hold))
+        self._troubles.end(self._build_key(hold), line if hold.has_succeeded else None)
+
+    def _build_key(self, hold: Hold) -> TroubleKey:
+        return TroubleKey(Owner(self._application_id), "held task", hold)
+
+    def _name_task(self, hold: Hold) -> str:
+        subtopology_name, partition = hold.task_name
+        return f"task {subtopology_name}:{partition} of {self._application_id}"
+
+    def _build_placeholder(self, hold: Hold) -> ConsumerRecord:
+        """Return an empty record for a failure that has none. Its "topic" is `<application>:<subtopology>`."""
+        subtopology_name, partition = hold.task_name
+        topic = f"{self._application_id}:{subtopology_name}"
+        return ConsumerRecord(topic, partition, offset=0, timestamp_ms=hold.since_ms, key=None, value=None)
 
     def _release_frames(self, error: Exception) -> None:
         if self._test_failures is None:  # a test keeps them whole

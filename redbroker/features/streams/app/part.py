@@ -88,6 +88,8 @@ def _describe_streams(application_id: str, waited_s: float) -> dict[str, Any]:
         **describe_joining_runner(),
         "problem": None,
         "tasks": 0,
+        "held_tasks": 0,
+        "held_s": 0.0,
         "lag_records": 1,
         "lag_s": waited_s,
         "undelivered": 0,

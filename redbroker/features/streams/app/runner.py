@@ -38,7 +38,7 @@ from redbroker.engine.interface import require_redis
 from redbroker.engine.reports.service_reports import Flow
 from redbroker.features.streams.advice.shape_warnings import list_shape_warnings
 from redbroker.features.streams.advice.starts import TABLE_LACKS_ROWS
-from redbroker.features.streams.app.failures import StreamFailures
+from redbroker.features.streams.app.failures import StreamFailures, describe_hold
 from redbroker.features.streams.app.spans import StreamSpans
 from redbroker.features.streams.plan.continuation import check_partition
 from redbroker.features.streams.plan.nodes import Subtopology
@@ -55,7 +55,7 @@ from redbroker.features.streams.run.tasks.upstream import Upstream
 from redbroker.features.streams.run.tasks.waiter import BLOCKED_MIN_DELAY_S
 from redbroker.features.streams.state.description import Application
 from redbroker.features.streams.state.stores.cache import CacheLimit
-from redbroker.features.streams.storage.stored_task import LOST
+from redbroker.features.streams.storage.stored_task import needs_new_start
 
 if TYPE_CHECKING:
     from redbroker.app.calls.noted_failures import NotedFailures
@@ -82,7 +82,9 @@ TaskName = tuple[str, int]
 
 
 class StreamRunner(Runner, RebalanceListener):
-    """Runs the tasks that the group assigns to this process, until it is cancelled or one fails.
+    """Runs the tasks that the group assigns to this process, until it is cancelled.
+
+    A record that fails holds only its task (`run/holds.py`).
 
     tasks   the tasks that are open, by the name of their subtopology and their partition
     """
@@ -124,7 +126,12 @@ class StreamRunner(Runner, RebalanceListener):
         otel_api = load_opentelemetry()
         self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
         self._failed_records = StreamFailures(
-            plan, application_id, clock, config.timestamp_after_max_ms, self._troubles, test_failures
+            plan,
+            application_id,
+            clock=clock,
+            after_max_ms=config.timestamp_after_max_ms,
+            troubles=self._troubles,
+            test_failures=test_failures,
         )
         for warning in list_shape_warnings(plan, application_id, strict_order=config.strict_order):
             warning.log()
@@ -161,6 +168,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._loading: dict[TopicPartition, asyncio.Task[None]] = {}  # partitions that wait for a schema
         self._task_errors: dict[TaskName, KafkaError] = {}  # why tasks begin again, until they are open
         self._problem: str | None = None  # why tasks cannot commit, and the way out
+        self._last_look: object = None  # see `_have_looked_again`
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         """Subscribe to the source topics, and start the runner's background loops.
@@ -212,6 +220,10 @@ class StreamRunner(Runner, RebalanceListener):
                 name = task.subtopology.name
                 times_ms[name] = min(task.time.seen_ms, times_ms.get(name, task.time.seen_ms))
         waiting_records = [record for task in tasks for record in task.inputs.list_first_records()]
+        holds = [hold for task in tasks for hold in task.holds.current]
+        oldest_hold = min(holds, key=lambda hold: hold.since_ms, default=None)
+        held_s = 0.0 if oldest_hold is None else max(0, self._clock.now_ms() - oldest_hold.since_ms) / 1000
+        held_count = len({hold.task_name for hold in holds})
         operations = {}
         for subtopology in set(self._subtopologies.values()):
             for node in subtopology.nodes:
@@ -222,10 +234,12 @@ class StreamRunner(Runner, RebalanceListener):
         return {
             "application": self.application_id,
             "state": health.state if self._problem is None else "rejected",
-            "problem": self._problem,
+            "problem": self._problem or (oldest_hold and describe_hold(oldest_hold)),
             "tasks": len(tasks),
-            "lag_records": health.lag_records + sum(len(task.inputs) for task in tasks),
-            "lag_s": max(health.lag_s, measure_oldest_s(waiting_records, self._clock.now_ms())),
+            "held_tasks": held_count,
+            "held_s": held_s,
+            "lag_records": health.lag_records + sum(len(task.inputs) for task in tasks) + held_count,
+            "lag_s": max(health.lag_s, held_s, measure_oldest_s(waiting_records, self._clock.now_ms())),
             "undelivered": sum(task.commits.undelivered for task in tasks),
             "commits": self.commit_count,
             "stream_time_ms": times_ms,
@@ -246,8 +260,10 @@ class StreamRunner(Runner, RebalanceListener):
             if task is None:
                 due_steps.append(DueStep("run", task_name, reason=self._task_errors.get(name)))
                 continue
+            if task.holds.is_waiting or task.holds.awaits_table:  # the failure is reported, and no restart would help
+                continue
             due_steps += task.commits.list_due_steps(task_name)
-            if task.is_busy and not task.has_waiting_records:
+            if task.is_busy and not task.has_waiting_records and not task.awaits_held_task:
                 reason = task.commits.error or "a function of the task has not returned"
                 due_steps.append(DueStep("handle", task_name, task.commits.number, reason, busy_limit_s))
         return due_steps
@@ -260,6 +276,8 @@ class StreamRunner(Runner, RebalanceListener):
 
     async def is_settled(self) -> bool:
         """Return whether all partitions are assigned to this process, and all their records are processed.
+
+        Records that wait for the next attempt of a held task do not count.
 
         Raises what has stopped the streams.
         """
@@ -283,6 +301,8 @@ class StreamRunner(Runner, RebalanceListener):
         if not task_names <= self._running.keys() or not partitions <= self.consumer.assignment():
             return False
         for partition, end in (await self.consumer.end_offsets(*partitions)).items():
+            if self._is_paused_by_failure(partition):
+                continue
             if end != await self.consumer.position(partition):  # after a failover, `end` can also be the smaller one
                 return False
         for task in self.tasks.values():
@@ -294,14 +314,50 @@ class StreamRunner(Runner, RebalanceListener):
         for watch in self._silence_watches:
             await watch.refresh(list(self.tasks.values()))
         await self._upstream.refresh(list(self.tasks.values()))
-        if any(task.has_waiting_result for task in self.tasks.values()):
+        free_tasks = [task for task in self.tasks.values() if not task.holds.is_held and not task.has_held_sender]
+        if any(task.has_waiting_result for task in free_tasks):
             return False
-        return idle_markers == self._list_idle_markers()
+        return idle_markers == self._list_idle_markers() and self._have_looked_again()
 
-    def _list_idle_markers(self) -> list[tuple[int, int] | None]:
-        """Return the `activity_marker` of each running task; None for one that is busy or not open."""
-        tasks = [self.tasks.get(name) for name in self._running]
-        return [None if task is None or task.is_busy else task.activity_marker for task in tasks]
+    def _list_idle_markers(self) -> list[object]:
+        """Return a value for each running task that changes when it works; None for one that is busy or not open."""
+        return [self._get_idle_marker(self.tasks.get(name)) for name in self._running]
+
+    def _get_idle_marker(self, task: Task | None) -> object:
+        if task is None:
+            return None
+        if task.holds.is_waiting or (task.holds.awaits_table and self._has_waiting_global_table()):
+            return task.commits.number  # waking it has no effect
+        return None if task.is_busy and not task.is_resting else task.activity_marker
+
+    def _has_waiting_global_table(self) -> bool:
+        """Return whether a task of a global table waits for its next attempt."""
+        waiting_tasks = [task for task in self.tasks.values() if task.holds.is_waiting]
+        return any(source.is_global for task in waiting_tasks for source in task.subtopology.sources)
+
+    def _is_paused_by_failure(self, partition: TopicPartition) -> bool:
+        """Return whether a partition is not read, because its task is held or waits for one that is."""
+        task = self.tasks.get((self._subtopologies[partition.topic].name, partition.partition))
+        if task is None or task.has_room(partition.topic):
+            return False
+        return task.holds.is_held or task.awaits_held_task
+
+    def _have_looked_again(self) -> bool:
+        """Return whether the tasks that wait for a held one have found no work since anything has changed.
+
+        Otherwise wake them. They look for work regularly, so not everything that lets them go on wakes them.
+        """
+        resting_tasks = [task for task in self.tasks.values() if task.is_resting]
+
+        def describe_state() -> object:
+            return self._clock.now_ms(), self.commit_count, [task.activity_marker for task in resting_tasks]
+
+        if not resting_tasks or describe_state() == self._last_look:
+            return True
+        for task in resting_tasks:
+            task.wake()
+        self._last_look = describe_state()
+        return False
 
     async def _read_records(self) -> None:
         """Pass the consumer's records to their tasks until cancelled. A partition whose task has enough is paused."""
@@ -504,7 +560,7 @@ class StreamRunner(Runner, RebalanceListener):
 
         Those are retriable errors, and the loss of the task: another process has taken it over, or a failover has lost
         its commits. Before the task is opened again, a heartbeat of the group confirms that it still belongs to this
-        process. All other errors need a person, and are raised.
+        process. What fails in its work only holds the task. All other errors are about its storage, and are raised.
         """
         name = subtopology.name, partition
         backoff = Backoff(RETRY_S)
@@ -532,7 +588,7 @@ class StreamRunner(Runner, RebalanceListener):
                 notify_blocked = self._blocked.set
                 await task.run(resume_topic, notify_blocked)
             except KafkaError as error:
-                if not error.retriable and error.code not in LOST:
+                if not needs_new_start(error):
                     raise
                 log.warning("Task %s:%d begins again after its last commit: %s", *name, error)
                 self._task_errors[name] = error

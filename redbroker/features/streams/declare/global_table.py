@@ -19,6 +19,7 @@ from redbroker.features.streams.advice.key_forms import KeyFormCheck
 from redbroker.features.streams.run.functions import call_for_each_row
 from redbroker.features.streams.run.query import Query, Stores
 from redbroker.features.streams.state.stores.view import RowLookup
+from redbroker.features.streams.storage.stored_task import is_held
 
 if TYPE_CHECKING:
     from redbroker.features.streams.run.context import TaskContext
@@ -30,6 +31,7 @@ log = logging.getLogger(__name__)
 
 POLL_MIN_S = 0.002
 POLL_MAX_S = 0.05
+HELD_POLL_S = 0.25
 WARN_S = 10.0
 
 
@@ -67,6 +69,7 @@ class GlobalRows(RowLookup):
         self._task = task
         self._covered_fetch_count = -1
         self._task_offsets: dict[int, int] = {}  # by partition: how far the table was when that was last read
+        self._held_partitions: set[int] = set()  # those whose task a failure held then
         self._table = table
         self._stores = Stores(task.engine, task.application_id, task.plan, task.reads)
         self._query = Query(lambda: self._stores, table.store)
@@ -112,11 +115,24 @@ class GlobalRows(RowLookup):
         delay_s = POLL_MIN_S
         try:
             while awaited_ends := await self._find_unreached(tasks, awaited_ends):
+                if not self._held_partitions.isdisjoint(awaited_ends):
+                    self._task.troubles.end(key)  # the table's task reports why
+                    await self._wait_while_held(tasks, awaited_ends)
+                    continue
                 self._note_wait(key, len(awaited_ends), len(tasks))
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, POLL_MAX_S)
         finally:
             self._task.troubles.end(key)
+
+    async def _wait_while_held(self, tasks: list[TaskKeys], ends: dict[int, float]) -> None:
+        """Hold this task, too, for as long as a failure holds a task of the table before one of these `ends`."""
+        holds = self._task.holds
+        with holds.awaiting_table():
+            await holds.announce()
+            while not self._held_partitions.isdisjoint(ends):
+                await asyncio.sleep(HELD_POLL_S)
+                ends = await self._find_unreached(tasks, ends)
 
     def _note_wait(self, key: TroubleKey, awaited_count: int, partition_count: int) -> None:
         topic = self._table.topic
@@ -146,14 +162,17 @@ class GlobalRows(RowLookup):
                 changed[partition] = end
             elif bounds.last_stable_offset != self._task_offsets.get(partition):
                 changed[partition] = min(end, bounds.last_stable_offset)
-        offsets = await asyncio.gather(*(self._load_task_offset(tasks[partition]) for partition in changed))
-        self._task_offsets.update(zip(changed, offsets, strict=True))
+        await asyncio.gather(*(self._refresh_task(partition, tasks[partition]) for partition in changed))
         return {partition: end for partition, end in changed.items() if self._task_offsets[partition] < end}
 
-    async def _load_task_offset(self, task: TaskKeys) -> int:
-        """Return the offset up to which a task of the table has committed; 0 before its first commit."""
+    async def _refresh_task(self, partition: int, task: TaskKeys) -> None:
+        """Note up to which offset a task of the table has committed, and whether a failure holds it."""
         task_hash = task.task
-        offset_field = f"in {self._table.topic}"
+        fields = f"in {self._table.topic}", "commit", "failed"
         # The first argument of `call` only selects the Redis server. The command follows it.
-        offset = await self._stores.call(task_hash, "HGET", task_hash, offset_field)
-        return int(offset or 0)
+        offset, commit, failed = await self._stores.call(task_hash, "HMGET", task_hash, *fields)
+        self._task_offsets[partition] = int(offset or 0)
+        if is_held(commit, failed):
+            self._held_partitions.add(partition)
+        else:
+            self._held_partitions.discard(partition)

@@ -9,21 +9,12 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.plan import Plan
     from redbroker.features.streams.run.batch_size import BatchSize
     from redbroker.features.streams.run.counts import Counts
+    from redbroker.features.streams.run.holds import Holds
     from redbroker.features.streams.run.outputs.outputs import Outputs
     from redbroker.features.streams.run.references import References
     from redbroker.features.streams.state.stores.task_state import TaskState
     from redbroker.features.streams.state.stream_time import StreamTime
     from redbroker.features.streams.storage.stored_task import StateReads
-
-
-class Clock(Protocol):
-    """The system's clock, or one that a test moves."""
-
-    def now_ms(self) -> int:
-        """Return the time in ms since 1970."""
-
-    async def sleep_until(self, due_ms: int) -> None:
-        """Wait until `now_ms` is `due_ms`."""
 
 
 class TaskContext(Protocol):
@@ -48,6 +39,7 @@ class TaskContext(Protocol):
     counts: Counts
     fetch_count: int  # how often records have arrived
     has_hidden_headers: bool
+    holds: Holds
     left_out: Any  # a `LeftOut`, which knows the topology and so cannot be imported here
     outputs: Outputs
     partition: int
@@ -67,5 +59,5 @@ class TaskContext(Protocol):
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
         """Handle an error of an `on_timer` function, as the `on_failure` setting of the source topics says.
 
-        The timer is skipped, or becomes a dead letter. If the app must stop instead, this raises.
+        The timer is skipped, or becomes a dead letter. Raises TaskFailure if it holds the task instead.
         """

@@ -123,6 +123,10 @@ class StoredTask:
         stored_number = await self.storage.call(self.keys.task, "HGET", self.keys.task, "commit", fail_fast=True)
         return int(stored_number or 0) < confirmed_number
 
+    async def mark_held(self) -> None:
+        """Store that a failure holds the task. The next commit ends that, whoever makes it. Raises KafkaError."""
+        await self.storage.call(self.keys.task, "HSET", self.keys.task, "failed", self._confirmed_number)
+
     async def commit(self, changes: Changes, check: Callable[[], Awaitable[None]] | None = None) -> None:
         """Store changes on as many copies as acks=all requires. Retries until that has succeeded.
 
@@ -161,6 +165,16 @@ class StoredTask:
                 error = failure
             self.error = error
             await self._retry_delay.wait_after(error)
+
+
+def needs_new_start(error: KafkaError) -> bool:
+    """Return whether an error can pass if the task is taken again, and continues after its last commit."""
+    return error.retriable or error.code in LOST
+
+
+def is_held(stored_commit: bytes | None, stored_failed: bytes | None) -> bool:
+    """Return whether a failure holds a task, given the fields `commit` and `failed` of its hash."""
+    return stored_failed is not None and stored_failed == stored_commit
 
 
 class StateError(KafkaError):

@@ -13,14 +13,13 @@ from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.background import cancel_and_wait
 from redbroker.features.streams.admin import backlog as stream_backlog
 from tests.admin.trace.tracing import trace
-from tests.support.apps import instance_of
 from tests.support.servers import Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def build_search(url: str, shape: str = "plain", *, is_broken: bool = False, work_s: float = 0) -> RedBroker:
-    """Count bookings by city, behind an internal topic. A broken application stops there at the city `Atlantis`."""
+    """Count bookings by city, behind an internal topic. A broken application waits there at the city `Atlantis`."""
     app = RedBroker(url, application_id="search")
     app.topic("bookings", key=str, value=str, partitions=2)
 
@@ -57,12 +56,12 @@ async def trace_booking(sender: RedBroker, key: str) -> Outcome:
 
 
 async def run_until_atlantis(sender: RedBroker, app: RedBroker) -> None:
-    """Let the broken application count one booking, drop one, and stop at the third."""
+    """Let the broken application count one booking, drop one, and wait at the third."""
     async with app:
         for key, city in (("counted", "Rome"), ("dropped", "nowhere"), ("stuck", "Atlantis")):
             await sender.send("bookings", city, key=key)
             await asyncio.sleep(10)
-        assert "no such city" in str(instance_of(app).failure)
+        assert "no such city" in app.health()["streams"]["problem"]
 
 
 @pytest.mark.parametrize(
@@ -74,9 +73,7 @@ async def run_until_atlantis(sender: RedBroker, app: RedBroker) -> None:
         ("store", ["unknown", "unknown", "waiting"]),
     ],
 )
-async def test_a_record_that_has_stopped_its_application_is_not_done(
-    valkey: Server, shape: str, states: list[str]
-) -> None:
+async def test_a_record_that_holds_its_task_is_not_done(valkey: Server, shape: str, states: list[str]) -> None:
     sender = build_sender(valkey.url)
     async with sender.sending():
         await run_until_atlantis(sender, build_search(valkey.url, shape, is_broken=True))

@@ -9,7 +9,6 @@ import pytest
 from redbroker import RedBroker, tumbling
 from redbroker.base.errors import KafkaError
 from redbroker.features.streams.app import leftovers
-from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 from tests.support.waiting import until
@@ -91,8 +90,8 @@ async def test_a_changed_class_is_refused_or_stops_the_app(valkey: Server, monke
     async with version("cents") as app:
         monkeypatch.undo()
         await app.send("payments", "ann")
-        await until(lambda: instance_of(app).failure is not None, 10)
-    assert "A stored Account has the field 'total'" in str(instance_of(app).failure)
+        await until(lambda: app.health()["streams"]["held_tasks"], 10)
+        assert "A stored Account has the field 'total'" in app.health()["streams"]["problem"]
 
 
 async def nothing() -> Any:

@@ -21,7 +21,7 @@ async def test_is_settled_raises_the_cause_if_the_streams_stop_meanwhile(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = RedBroker(valkey.url, application_id="shop")
-    app.stream("orders", partitions=1).map(lambda value: 1 / value).to("shares")
+    app.stream("orders", partitions=1).to("shares")
     async with app:
         streams = instance_of(app).streams
         assert streams is not None
@@ -29,6 +29,7 @@ async def test_is_settled_raises_the_cause_if_the_streams_stop_meanwhile(
         end_offsets = streams.consumer.end_offsets
 
         async def stop_first(*partitions: Any) -> Any:
+            monkeypatch.setattr(Task, "wake", lambda task: 1 / 0)
             await app.send("orders", 0)
             await until(lambda: instance_of(app).failure is not None)
             return await end_offsets(*partitions)

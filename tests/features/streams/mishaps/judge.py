@@ -205,7 +205,7 @@ def judge_failures(case: Case, seen: Seen, records: Sequence[Written]) -> None:
         assert results == len(windows) or late, f"the results of {windows} have failed, and {results} are dead letters"
     else:
         counted = seen.counts["skipped"]
-        assert seen.on_failure == "skip" or not (certain or windows), "the app has not stopped"
+        assert seen.on_failure == "skip" or not (certain or windows), "no task was held"
         least = bool(certain) if part.has_partners else len(certain) + len(windows)
         assert counted >= least, f"{certain} and {windows} have failed, but {seen.counts}"
         assert counted == least or part.has_partners, f"only {certain} and {windows} have failed, but {seen.counts}"

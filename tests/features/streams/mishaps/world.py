@@ -327,21 +327,25 @@ class World(logging.Handler):
         return task.result()
 
     async def _settle(self) -> None:
-        """Let one process finish everything. If a record stops it as declared, take the way out."""
+        """Let one process finish everything. If a record holds its task as declared, take the way out."""
         while len(self._running) > 1:
             await self._stop(self._running.pop())
         if not self._running:
             await self.start()
         for pause_s in [0.05, 0.1, 0.2] + [0.5] * 2 * WAIT_S:
             [running] = self._running
-            if failure := running.app.health()["failure"]:
-                assert self.seen.on_failure == "raise", f"the app has stopped: {failure}"
+            is_done = await self._in(running, is_settled(running.app))
+            health = running.app.health()
+            assert health["failure"] is None, f"the app has stopped: {health['failure']}"
+            if health["streams"]["held_tasks"]:
+                failure = health["streams"]["problem"]
+                assert self.seen.on_failure == "raise", f"a task is held: {failure}"
                 assert "dlq=" in failure, f"no way out: {failure}"
                 self.seen.on_failure = "dead-letter"
-                self.happened["a record stops the app"] += 1
+                self.happened["a record holds its task"] += 1
                 await self.stop()
                 await self.start()
-            elif await self._in(running, is_settled(running.app)):
+            elif is_done:
                 return
             await asyncio.sleep(pause_s)
         raise AssertionError(f"the app never finishes: {running.app.health()}")

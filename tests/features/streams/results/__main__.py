@@ -43,7 +43,7 @@ def parse_seeds(text: str) -> list[int]:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__,
-        epilog="modes:\n" + "\n".join(f"  {mode:12} {description}" for mode, description in MODES.items()),
+        epilog="modes:\n" + "\n".join(f"  {mode:18} {description}" for mode, description in MODES.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
 
@@ -90,7 +90,7 @@ def check_programs(programs: list[Program], arguments: argparse.Namespace) -> di
     affected = list(filter(is_changed_by_strict_order, programs))
     strict_programs = [set_strict_order(program) if program in affected else program for program in programs]
     runs = [(mode, strict_programs) for mode in arguments.modes]
-    runs += [(mode, affected) for mode in arguments.modes if mode in FEEDS]
+    runs += [(mode, affected) for mode in arguments.modes if mode.removeprefix("broken-") in FEEDS]
     for mode, mode_programs in runs:
         remaining = [program for program in mode_programs if outcomes[program.seed] != "wrong"]
         if not remaining:

@@ -14,9 +14,9 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from redbroker import KafkaError, RedBroker
+from tests.features.streams.results.breakage import Breakage, declare_program
 from tests.features.streams.results.program import START_STEP_MS, TWO_CLOCKS_AGE_MS, Program, Record
 from tests.features.streams.results.reading import Reader
-from tests.features.streams.results.script import load_function, write_declarations
 from tests.features.streams.results.verdict import Verdict, judge
 
 SESSION_MS = 2_000
@@ -53,13 +53,15 @@ def create_client(program: Program, url: str, **settings: int) -> RedBroker:
     return RedBroker(url, application_id="drawn", key_prefix=f"seed{program.seed}", **settings)
 
 
-async def serve(programs: Sequence[Program], url: str, should_stop: asyncio.Event) -> None:
+async def serve(
+    programs: Sequence[Program], url: str, should_stop: asyncio.Event, breakage: Breakage | None = None
+) -> None:
     """Run the apps of these programs until the event is set."""
     async with contextlib.AsyncExitStack() as stack:
         for program in programs:
             settings = {**program.settings, "session_timeout_ms": SESSION_MS, "heartbeat_interval_ms": SESSION_MS // 4}
             app = create_client(program, url, **settings)
-            load_function(write_declarations(program), "declare")(app)
+            declare_program(app, program, breakage)
             await stack.enter_async_context(app)
         await should_stop.wait()
 

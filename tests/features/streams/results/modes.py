@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from tests.features.streams.results.breakage import Breakage
 from tests.features.streams.results.faults import Trial
 from tests.features.streams.results.memory import find_excused_steps, run_in_memory
 from tests.features.streams.results.program import Program
@@ -17,6 +18,11 @@ MODES = {
     "live": "in app.test(), each record at its time",
     "faults": "simulated processes with faults, old records",
     "faults-live": "simulated processes with faults, each record at its time",
+    "broken-single": "as single, with functions that fail for a while",
+    "broken-backlog": "as backlog, with functions that fail for a while",
+    "broken-live": "as live, with functions that fail for a while",
+    "broken-faults": "as faults, with functions that fail for a while",
+    "broken-faults-live": "as faults-live, with functions that fail for a while",
     "redis": "real processes with faults, old records",
     "redis-live": "real processes with faults, each record at its time",
 }
@@ -39,15 +45,21 @@ def is_repeatable(mode: str) -> bool:
 
 def run_programs(programs: Sequence[Program], mode: str) -> list[Verdict]:
     """Run programs in one of the `MODES`, and return the verdict of each."""
+    is_broken = mode.startswith("broken-")
+    mode = mode.removeprefix("broken-")
+
+    def draw_breakage(program: Program) -> Breakage | None:
+        return Breakage(program.seed) if is_broken else None
+
     if mode in FEEDS:
-        return [run_in_memory(program, mode) for program in programs]
+        return [run_in_memory(program, mode, draw_breakage(program)) for program in programs]
     is_live = mode.endswith("live")
     if is_live:  # a record reaches Redis a moment after its time, so `idle` could rightly make it late
         programs = [replace(program, has_idle=False) for program in programs]
     trials = [Trial(program, find_excused_steps(program)) for program in programs]
     if mode.startswith("redis"):
         return run_on_redis(trials, is_live=is_live)
-    return [run_simulated(trial, is_live=is_live) for trial in trials]
+    return [run_simulated(trial, is_live=is_live, breakage=draw_breakage(trial.program)) for trial in trials]
 
 
 def write_reproduction(program: Program, mode: str) -> str:

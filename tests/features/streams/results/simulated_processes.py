@@ -9,6 +9,7 @@ import multiprocessing
 from multiprocessing.connection import Connection
 from random import Random
 
+from tests.features.streams.results.breakage import Breakage
 from tests.features.streams.results.faults import Trial, run_with_faults, serve
 from tests.features.streams.results.program import Program
 from tests.features.streams.results.verdict import Verdict, describe_error
@@ -24,12 +25,15 @@ LATENCIES_S = (0, 0, 0.02, 0.2)
 WRITE_LIMITS = (10, 40, 120)
 """A fault comes within so many writes of its process."""
 BUSY_WAIT_S = 3.0
+CHANGE_S = 12.0
+REPAIR_S = 30.0
+"""After these times, other calls of a `Breakage` fail, and then none. The short wait for a partition ends before."""
 
 
 class SimulatedProcess:
     """An `AppProcess` with an event loop of its own. If its app raises, the error is appended to `errors`."""
 
-    def __init__(self, network: Network, program: Program, errors: list[str]) -> None:
+    def __init__(self, network: Network, program: Program, errors: list[str], breakage: Breakage | None) -> None:
         machine = network.server.machine
         self._network = network
         self._errors = errors
@@ -39,11 +43,11 @@ class SimulatedProcess:
         trouble.requests_s = network.dice.choice(LATENCIES_S)
         trouble.replies_s = network.dice.choice(LATENCIES_S)
         self._should_stop = asyncio.Event()
-        self._task = self._loop.create_task(self._serve(program))
+        self._task = self._loop.create_task(self._serve(program, breakage))
 
-    async def _serve(self, program: Program) -> None:
+    async def _serve(self, program: Program, breakage: Breakage | None) -> None:
         try:
-            await serve([program], URL, self._should_stop)
+            await serve([program], URL, self._should_stop, breakage)
         except Exception as error:
             self._errors.append(describe_error(error))
 
@@ -79,13 +83,13 @@ class SimulatedProcess:
         self._loop.call_soon(self._should_stop.set)
 
 
-def run_simulated(trial: Trial, *, is_live: bool) -> Verdict:
+def run_simulated(trial: Trial, *, is_live: bool, breakage: Breakage | None = None) -> Verdict:
     """Run a program in a child process, because a simulation leaves its killed processes and its patches behind."""
     for module in PRELOADED:
         importlib.import_module(module)
     forking = multiprocessing.get_context("fork")
     receiver, sender = forking.Pipe(duplex=False)
-    child = forking.Process(target=simulate, args=(trial, is_live, sender))
+    child = forking.Process(target=simulate, args=(trial, is_live, breakage, sender))
     child.start()
     sender.close()
     try:
@@ -96,7 +100,7 @@ def run_simulated(trial: Trial, *, is_live: bool) -> Verdict:
         child.join()
 
 
-def simulate(trial: Trial, is_live: bool, sender: Connection) -> None:
+def simulate(trial: Trial, is_live: bool, breakage: Breakage | None, sender: Connection) -> None:
     """Run a program, and send its verdict."""
     program = trial.program
     make_repeatable(program.seed)
@@ -105,7 +109,10 @@ def simulate(trial: Trial, is_live: bool, sender: Connection) -> None:
     main = Process(machine, "main")
     main.connect = network.connect
     errors: list[str] = []
-    work = run_with_faults([trial], URL, lambda: SimulatedProcess(network, program, errors), is_live=is_live)
+    if breakage is not None:
+        main.call_later(CHANGE_S, breakage.change)
+        main.call_later(REPAIR_S, breakage.repair)
+    work = run_with_faults([trial], URL, lambda: SimulatedProcess(network, program, errors, breakage), is_live=is_live)
     [verdict] = machine.run(main.create_task(work))
     verdict.wrong.extend(errors)
     sender.send(verdict)

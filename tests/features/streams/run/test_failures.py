@@ -1,4 +1,4 @@
-"""Records that cannot be processed are skipped, become dead letters, or stop the app. They leave no state or output."""
+"""Records that fail are skipped, become dead letters, or hold their task. They leave no state or output."""
 
 import operator
 import re
@@ -8,13 +8,11 @@ import pytest
 
 from redbroker import RedBroker, tumbling
 from redbroker.app.testing.app_test import AppTest
-from redbroker.base.errors import KafkaError
+from redbroker.client.errors import BrokenBatchError
 from redbroker.client.failure_headers import parse_history
 from redbroker.engine.log.log import Append
 from redbroker.wire.records import Record, build_batch
-from tests.support.apps import instance_of
 from tests.support.streams import send_together
-from tests.support.waiting import until
 
 NOW_MS = 1_767_225_600_000
 HOUR_MS = 3_600_000
@@ -54,16 +52,14 @@ async def test_a_failed_record_becomes_a_dead_letter_like_those_of_subscriptions
         assert b"test_failures.py" in headers["redbroker-traceback"]
 
 
-async def test_by_default_the_app_stops_before_the_record() -> None:
-    app = inverses()
+@pytest.mark.parametrize("policy", [{}, {"on_failure": "raise"}])
+async def test_by_default_the_task_waits_before_the_record(policy: dict[str, Any]) -> None:
+    app = inverses(**policy)
     async with app.test() as t:
-        with pytest.raises(KafkaError, match=r"repartition-1:0:1 cannot be processed: ZeroDiv.* Fix: ") as raised:
-            await send_together(t, "in", [("a", 1, 1), ("a", 0, 2), ("a", 1, 3)])
-        assert not raised.value.retriable
-        await until(lambda: instance_of(app).failure is raised.value)
+        await send_together(t, "in", [("a", 1, 1), ("a", 0, 2), ("a", 1, 3)])
+        assert [type(error) for _, error in t.failures] == [ZeroDivisionError]
         assert await results(t) == [("a", 1.0)]
-        assert not app.health()["healthy"]
-        assert t.failures
+        assert "repartition-1:0:1 cannot be processed: ZeroDiv" in app.health()["streams"]["problem"]
 
 
 def add_inverses(numbers: Any) -> None:
@@ -109,7 +105,7 @@ async def test_a_table_that_is_looked_up_does_not_decide_about_failures_behind_t
     ],
 )
 async def test_the_error_names_the_sources_that_need_a_dlq(continuing_topics: list[str], sources_to_fix: str) -> None:
-    async def fail_one_record(topics_with_dlq: list[str]) -> list[Any]:
+    async def fail_one_record(topics_with_dlq: list[str]) -> tuple[str | None, list[Any]]:
         app = RedBroker(application_id="test")
         dlqs = dict.fromkeys(topics_with_dlq, "dead")
         one = app.stream("one", partitions=1, dlq=dlqs.get("one"))
@@ -118,12 +114,13 @@ async def test_the_error_names_the_sources_that_need_a_dlq(continuing_topics: li
         add_inverses(one.merge(two.to_stream()).join(rows, lambda number, row: number, how="left"))
         async with app.test() as t:
             await t.send("one", 0, key="a")
-            return await t.sent("dead")
+            assert t.failures
+            return app.health()["streams"]["problem"], await t.sent("dead")
 
-    with pytest.raises(KafkaError, match=rf"on_failure='skip' for {sources_to_fix}\.$"):
-        await fail_one_record(continuing_topics)
+    problem, _ = await fail_one_record(continuing_topics)
+    assert str(problem).endswith(f"on_failure='skip' for {sources_to_fix}.")
     named_topics = re.findall(r"of (\w+)", sources_to_fix)
-    assert await fail_one_record(continuing_topics + named_topics) == [b"0"]
+    assert await fail_one_record(continuing_topics + named_topics) == (None, [b"0"])
 
 
 @pytest.mark.parametrize(
@@ -156,6 +153,15 @@ async def test_a_batch_that_cannot_be_decoded_is_one_failed_record() -> None:
         [letter] = await t.records("in.dlq")
         assert letter.value[61:] == broken[61:]
         assert parse_history(letter).offset == 2
+
+
+async def test_a_batch_that_cannot_be_decoded_fails_in_each_attempt() -> None:
+    async with inverses().test() as t:
+        broken = bytearray(build_batch([Record(0, 1, b"a", b"1")]))
+        broken[61] = 0x7F  # the length of the record
+        await append(t, bytes(broken))
+        await t.advance(1)
+        assert [type(error) for _, error in t.failures] == [BrokenBatchError, BrokenBatchError]
 
 
 async def append(t: AppTest, batch: bytes) -> None:

@@ -4,7 +4,8 @@
     slowest   10:30 ─► 4,000 records are ahead. The task behind cannot process them yet
 
 In a replay, a task that is far ahead waits. Otherwise internal topics would grow with the difference, and so would the
-memory of the tasks that read them. Live records are always sent.
+memory of the tasks that read them. Live records are sent all the same, unless their readers wait for a task that a
+failure holds. That can last for days.
 """
 
 from collections import deque
@@ -29,6 +30,8 @@ class SentAhead:
     def __init__(self, topics: Set[str], sender_count: int) -> None:
         """Limit this task to an equal share of `AHEAD_RECORDS` among the `sender_count` senders to `topics`."""
         self.topics = topics
+        self.awaits_held_task = False
+        """Whether their readers waited for a task that a failure holds, when that was last looked at."""
         self._max_records = AHEAD_RECORDS // sender_count
         self._sent: deque[tuple[int, int]] = deque()  # for each commit: the stream time after it, and its record count
         self._record_count = 0

@@ -129,15 +129,15 @@ class TimestampGuard:
         when the record was written. Then the reference is the later of that timestamp and the stream time `seen_ms`,
         but never after the clock.
 
-        A time can also rightly be far after the Kafka timestamp. So once that time has come, a source that would stop
-        at a failure accepts the record, unless it is as far ahead of the records behind it.
+        A time can also rightly be far after the Kafka timestamp. So once that time has come, a source whose failures
+        hold their task accepts the record, unless it is as far ahead of the records behind it.
         """
         now_ms = self._now_ms()
         if task_input.source.timestamp is None or record.timestamp_ms <= 0:
             return now_ms
         reference_ms = min(now_ms, max(record.timestamp_ms, seen_ms))
-        would_stop = task_input.source.on_failure == "raise" and time_ms > reference_ms + self._after_max_ms
-        if would_stop and not self._is_ahead_of_later_records(task_input, record, time_ms):
+        would_hold = task_input.source.on_failure == "raise" and time_ms > reference_ms + self._after_max_ms
+        if would_hold and not self._is_ahead_of_later_records(task_input, record, time_ms):
             return now_ms
         return reference_ms
 

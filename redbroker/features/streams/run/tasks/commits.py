@@ -16,6 +16,7 @@ it has read, before it commits their effects.
 """
 
 import asyncio
+import contextlib
 import math
 from collections import Counter, deque
 from collections.abc import Mapping
@@ -110,9 +111,14 @@ class Commits:
         """The error because of which a commit, or the delivery of its outputs, is being retried; None if neither is."""
         return self._stored.error or self._delivery.error
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a commit is on its way to Redis."""
+        return self._running is not None and not self._running.done()
+
     def list_due_steps(self, task_name: str) -> list[DueStep]:
         """Return the step `commit` while a commit runs, and `send` while outputs are not in their topics."""
-        if self._running is not None and not self._running.done():
+        if self.is_running:
             return [DueStep("commit", task_name, self.number, self.error)]
         if self.undelivered:
             return [DueStep("send", task_name, self._delivery.delivered, self.error)]
@@ -191,6 +197,12 @@ class Commits:
     def note_internal_record(self, record: ConsumerRecord) -> None:
         """Note the last record that was read from an internal topic. The next commit fails if the topic has lost it."""
         self._unchecked_reads[record.topic] = record
+
+    async def mark_held(self) -> None:
+        """Let other tasks know that a failure holds this one. If Redis fails, the next call tries again."""
+        with contextlib.suppress(KafkaError):
+            await self.wait_until_stored()  # a commit that ends later would cancel it
+            await self._stored.mark_held()
 
     async def are_lost(self) -> bool:
         """Return whether Redis lacks a commit that it has confirmed. Raises KafkaError."""

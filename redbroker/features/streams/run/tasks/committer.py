@@ -76,3 +76,13 @@ class Committer:
         """Commit everything that was accepted, and wait until Redis has it. Raises if another process owns the task."""
         await self.begin_commit()
         await self.commits.wait_until_stored()
+
+    async def flush(self) -> None:
+        """Store and deliver everything that was accepted, so that other tasks see exactly how far this one is."""
+        await self.commits.finish()
+        for task_input in self._context.inputs.by_topic.values():
+            if task_input.make_offset_exact():
+                self.has_changes = True
+        if self.has_changes or self.commits.can_trim:
+            await self.begin_commit()
+            await self.commits.finish()

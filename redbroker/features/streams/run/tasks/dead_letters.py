@@ -18,12 +18,12 @@ from pydantic_core import to_json
 from redbroker.base.errors import KafkaError
 from redbroker.base.hidden_headers import HIDDEN_HEADERS, ORIGIN, remove_hidden_headers
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, RESUME_PARTITION_HEADER, ROW_STAYS_IN_TOTAL
-from redbroker.base.types import ConsumerRecord
+from redbroker.base.types import ConsumerRecord, format_record_position
 from redbroker.client.values.any_value import decode_value
 from redbroker.client.values.windowed_key import WindowedKey
 from redbroker.engine.log.log import Read
 from redbroker.features.streams.run.context import TaskContext
-from redbroker.features.streams.run.failures import Failures
+from redbroker.features.streams.run.failures import DeadLetter, Failures, TaskFailure
 from redbroker.features.streams.run.operators.table_aggregate import Change
 from redbroker.wire.records import iter_records, read_header
 
@@ -54,12 +54,20 @@ class DeadLetterContext(TaskContext, Protocol):
 
 
 class DeadLetters:
-    """Handles the failures of one task as its sources say. Each method that reports one raises if the app must stop."""
+    """Handles the failures of one task as its sources say. Each report raises TaskFailure if it holds the task."""
 
     def __init__(self, task: DeadLetterContext, failures: Failures) -> None:
         self._task = task
         self._failures = failures
         self._reported: set[tuple[str, int, int]] = set()  # stored records that have a dead letter
+        self._newly_reported: list[tuple[str, int, int]] = []  # those of the current batch
+        task.state.on_accept.append(self._newly_reported.clear)
+        task.state.on_roll_back.append(self._forget_newly_reported)
+
+    def _forget_newly_reported(self) -> None:
+        """Let the records whose dead letters were undone get them again."""
+        self._reported.difference_update(self._newly_reported)
+        self._newly_reported.clear()
 
     async def report_record(
         self,
@@ -70,7 +78,7 @@ class DeadLetters:
         failed: Node | None = None,
         is_kept: bool = False,
     ) -> None:
-        """Skip a failed record that the task has read, or make a dead letter of it. Raises if the app must stop.
+        """Skip a failed record that the task has read, or make a dead letter of it.
 
         For a record of an internal topic, the dead letter has the producer's original if that can be found. `failed` is
         the node whose result was left out; by default the source, so the record has had no result in this task.
@@ -139,7 +147,7 @@ class DeadLetters:
     async def report_left_out(
         self, results: Sequence[FailedResult], cause: tuple[Source, ConsumerRecord] | None
     ) -> None:
-        """Skip results that were left out, or make dead letters of the records to blame. Raises if the app must stop.
+        """Skip results that were left out, or make dead letters of the records to blame.
 
         `cause` is the record that was processed, with its source; None if the results were due by time.
 
@@ -171,7 +179,7 @@ class DeadLetters:
         extra_headers = KEPT_HEADERS
         if record is not None and not is_kept:
             extra_headers = self._choose_headers(record, origins, failed=node)
-        # "raise" means to stop before the wrong record, but this one is committed already. So use the `on_failure` of
+        # "raise" means to wait before the wrong record, but this one is committed already. So use the `on_failure` of
         # the join's other sources, if they continue. That includes a table that is only looked up.
         if any(origin.on_failure == "raise" for origin in origins):
             sources = self._failures.find_upstream(node).values()
@@ -183,7 +191,7 @@ class DeadLetters:
             self._handle(node.name, origins, record, error, extra_headers)
 
     def report_result(self, node: Node, key: Any, value: Any, error: Exception, origins: Sequence[Source] = ()) -> None:
-        """Skip a failed value that no producer wrote, or make a dead letter of it. Raises if the app must stop.
+        """Skip a failed value that no producer wrote, or make a dead letter of it.
 
         Its "topic" is `<application>:<operation>`, a name that no topic can have. `origins` decide what happens; by
         default all sources whose records can reach the node.
@@ -226,12 +234,19 @@ class DeadLetters:
             position = record.topic, record.partition, record.offset
             if position in self._reported:
                 dead_letter = None
-            self._reported.add(position)
+            else:
+                self._reported.add(position)
+                self._newly_reported.append(position)
         self._task.counts.add(operation, "skipped" if dead_letter is None else "dead")
         if dead_letter is not None:
-            outputs = self._task.outputs
-            headers = [*dead_letter.headers, *extra_headers]
-            partition = outputs.get_partitioner(dead_letter.topic)(record.key)
+            self._add_to_outputs(record, dead_letter, extra_headers)
+
+    def _add_to_outputs(self, record: ConsumerRecord, dead_letter: DeadLetter, extra_headers: Headers) -> None:
+        """Add a dead letter to the next commit. Raises TaskFailure if it is too large for its topic."""
+        outputs = self._task.outputs
+        headers = [*dead_letter.headers, *extra_headers]
+        partition = outputs.get_partitioner(dead_letter.topic)(record.key)
+        try:
             outputs.add(
                 dead_letter.topic,
                 partitions=[partition],
@@ -240,6 +255,10 @@ class DeadLetters:
                 times_ms=[dead_letter.time_ms],
                 headers=[headers],
             )
+        except KafkaError as error:
+            position = format_record_position(record.topic, record.partition, record.offset)
+            remedy = f"Raise max.message.bytes of {dead_letter.topic}."
+            raise TaskFailure(f"{position} cannot become a dead letter", error, remedy=remedy, record=record) from None
 
     def _find_origins(self, node: Node) -> list[Source]:
         """Return the sources of the application whose records can reach a node, also through internal topics.

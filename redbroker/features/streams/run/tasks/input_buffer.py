@@ -96,10 +96,10 @@ class InputBuffer:
         for _, records in runs:
             for record in records:
                 if error := self._broken.get((record.topic, record.offset)):
-                    raise error
+                    raise error.with_traceback(None)  # each attempt would add its frames
 
     def forget_broken(self, record: ConsumerRecord) -> None:
-        """Remove the mark of a record, if it has one, because its failure is being handled."""
+        """Remove the mark of a record, if it has one, because it is skipped or has become a dead letter."""
         self._broken.pop((record.topic, record.offset), None)
 
     # --- positions -----------------------------------------------------------------------------------------------

@@ -90,7 +90,7 @@ class LeftOut:
         never raises, and returns a `Pair` with both values and the result or error. It also keeps the last two values
         that were joined successfully, as partners with which to test suspects.
 
-        An app that stops at failures gets `function` itself.
+        An app that skips no failures gets `function` itself.
         """
         if not self.failures.continues:
             return function
@@ -115,7 +115,7 @@ class LeftOut:
     def install_guards(self, operators: Mapping[Node, Operator]) -> None:
         """Put a `Guard` behind each join, and behind each operation whose row changes can be left out after a failure.
 
-        A guard passes results on, and can leave out single ones that fail. An app that stops at failures normally needs
+        A guard passes results on, and can leave out single ones that fail. An app that skips no failures normally needs
         no guards, and so does not pay for them.
         """
         self.nodes = {operator: node for node, operator in operators.items()}

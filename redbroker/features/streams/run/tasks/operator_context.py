@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.plan.plan import Plan
     from redbroker.features.streams.run.counts import Counts
     from redbroker.features.streams.run.failures import Failures
+    from redbroker.features.streams.run.holds import Holds
     from redbroker.features.streams.run.outputs.outputs import Outputs
     from redbroker.features.streams.run.references import References
     from redbroker.features.streams.run.tasks.inputs import Inputs
@@ -42,6 +43,7 @@ class OperatorContext:
     subtopology: Subtopology
     partition: int
     failures: Failures
+    holds: Holds
     state: TaskState
     reads: StateReads
     time: StreamTime
@@ -91,6 +93,6 @@ class OperatorContext:
         return other
 
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
-        """Skip a failed timer or make a dead letter of it, as the sources say. Raises if the app must stop."""
+        """Skip a failed timer or make a dead letter of it, as the sources say. Otherwise raise TaskFailure."""
         node = next(node for node in self.subtopology.nodes if store in node.stores)
         self.dead_letters.report_result(node, key, state, error)

@@ -3,7 +3,8 @@
     process ──► the operators succeed: accept
        └──────► one raises: roll back, and process both halves, until one record remains
 
-This record is then skipped or becomes a dead letter, or only its failing results do (left_out.py).
+This record is then skipped or becomes a dead letter, or only its failing results do (left_out.py). Or
+it holds the task until it succeeds (run/holds.py).
 """
 
 import contextlib
@@ -16,6 +17,7 @@ from redbroker.base.tracebacks import release_frames
 from redbroker.base.types import split_into_chunks
 from redbroker.features.streams.advice.blocked_idle import BlockedIdle
 from redbroker.features.streams.run.batch_size import TooManyResults
+from redbroker.features.streams.run.failures import TaskFailure
 from redbroker.features.streams.run.functions import treat_cancel_as_failure
 from redbroker.features.streams.run.tasks.dead_letters import add_origin_headers
 from redbroker.features.streams.run.tasks.decoding import decode_batch, load_schemas
@@ -90,11 +92,15 @@ class Processor:
     async def process(self, runs: Sequence[Run], *, is_retry: bool = False) -> None:
         """Process records as one batch, and mark them as done. A record that fails changes nothing.
 
-        A batch that fails is divided until the record is found; the others are processed. Raises if the app must stop,
-        and StateError if the state cannot be read. `is_retry` says that this single record is tried a second time, with
-        any number of results.
+        A batch that fails is divided until the record is found; the others are processed. If that record holds the
+        task, this returns only when it has succeeded. `is_retry` says that this single record is tried a second time,
+        with any number of results.
         """
         await load_schemas(runs)
+        await self._repeat_until_done(partial(self._process_once, runs, is_retry=is_retry))
+
+    async def _process_once(self, runs: Sequence[Run], *, is_retry: bool) -> None:
+        """Make one attempt of `process`. If it raises TaskFailure or StateError, none of the records is done."""
         failure = await self._try_batch(runs, can_divide=not is_retry)
         if failure is not None:
             has_too_many = isinstance(failure, TooManyResults)
@@ -224,7 +230,7 @@ class Processor:
         return False
 
     async def _handle_failed_record(self, task_input: Input, record: ConsumerRecord, error: Exception) -> None:
-        """Skip a failed record or make a dead letter of it. Raises if the app must stop.
+        """Skip a failed record or make a dead letter of it. Otherwise raise TaskFailure.
 
         If the task has joins or groups, the record is first processed again without the results that fail. If that
         works, only these results are reported.
@@ -242,19 +248,15 @@ class Processor:
         except Exception as repeated_error:
             failure = repeated_error
             context.state.roll_back()
+        if failure is None:
+            await context.dead_letters.report_left_out(context.left_out.results, cause=(source, record))
+            self._blocked_idle.note_success()
+        else:
+            await context.dead_letters.report_record(source, record, failure)
+            context.wait.note_failure(record)
+            if self._pipeline.next_due_ms < math.inf:
+                self._blocked_idle.note_failure(source.topic, self._clock(), context.time.seen_ms)
         self._buffer.forget_broken(record)
-        try:
-            if failure is None:
-                await context.dead_letters.report_left_out(context.left_out.results, cause=(source, record))
-                self._blocked_idle.note_success()
-            else:
-                await context.dead_letters.report_record(source, record, failure)
-                context.wait.note_failure(record)
-                if self._pipeline.next_due_ms < math.inf:
-                    self._blocked_idle.note_failure(source.topic, self._clock(), context.time.seen_ms)
-        except Exception:
-            await self._commit_before_stop()
-            raise
 
     # --- what is due ---------------------------------------------------------------------------------------------
 
@@ -290,25 +292,26 @@ class Processor:
         """Do all that is due by time, such as timers and closing windows, in chunks, and begin a commit after each.
 
         The first commit also stores the records that were processed before. With `taken_ms`, the time of a record that
-        was taken but is not processed yet, do what is due before this record. Results that fail are left out. Raises if
-        the app must stop.
+        was taken but is not processed yet, do what is due before this record. Results that fail are left out, or hold
+        the task until they succeed.
         """
         has_more = True
         while has_more:
-            has_failed = False
-            self._begin_batch(can_divide=False)
-            try:
-                with treat_cancel_as_failure():
-                    has_more = await self._advance_chunk(taken_ms)
-            except StateError:
-                raise
-            except Exception:
-                has_failed = True
-                self._context.state.roll_back()
-            if has_failed:
-                has_more = await self._advance_without_failed(taken_ms)
+            has_more = await self._repeat_until_done(partial(self._advance_once, taken_ms))
             self._accept()
             await self._committer.begin_commit()
+
+    async def _advance_once(self, taken_ms: int | None) -> bool:
+        """Make one attempt at a chunk of what is due. Return whether more may be due."""
+        self._begin_batch(can_divide=False)
+        try:
+            with treat_cancel_as_failure():
+                return await self._advance_chunk(taken_ms)
+        except StateError:
+            raise
+        except Exception:
+            self._context.state.roll_back()
+        return await self._advance_without_failed(taken_ms)
 
     async def _advance_chunk(self, taken_ms: int | None) -> bool:
         """Do as much of what is due as belongs into one commit. Return whether more may be due.
@@ -331,7 +334,7 @@ class Processor:
         return now_ms if taken_ms is None else max(taken_ms, now_ms)
 
     async def _advance_without_failed(self, taken_ms: int | None) -> bool:
-        """Do one chunk of what is due without the results that fail, and report these. Raises if the app must stop.
+        """Do one chunk of what is due without the results that fail, and report these, or raise TaskFailure.
 
         Return whether more may be due.
         """
@@ -342,10 +345,11 @@ class Processor:
 
         try:
             has_more = await self._repeat_without_failed(advance_one_by_one, source_node=None)
-            await self._context.dead_letters.report_left_out(left_out.results, cause=None)
-        except Exception:
-            await self._commit_before_stop()
+        except TaskFailure, StateError:
             raise
+        except Exception as error:  # no single result is to blame, so none can be skipped
+            raise TaskFailure("A timer or window cannot be processed", error, remedy="Correct the function.") from None
+        await self._context.dead_letters.report_left_out(left_out.results, cause=None)
         return bool(has_more)
 
     # --- undoing and accepting -----------------------------------------------------------------------------------
@@ -371,14 +375,28 @@ class Processor:
         finally:
             left_out.failed = None
 
-    async def _commit_before_stop(self) -> None:
-        """Undo the failed work, and commit what was done before it, because the app is about to stop.
+    async def _repeat_until_done[T](self, work: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `work`. While that raises TaskFailure or StateError, hold the task, and repeat it."""
+        try:
+            return await work()
+        except (TaskFailure, StateError) as error:
+            first_error = error
+
+        async def try_again() -> T:
+            self._context.clock_ms = self._clock()
+            return await work()
+
+        return await self._context.holds.repeat(try_again, first_error, undo=self._commit_before_failure)
+
+    async def _commit_before_failure(self) -> None:
+        """Undo the failed work, and store and deliver what was done before it.
 
         If another process has taken the task over, the failure may come from outdated state, and not from the record.
         In that case the commit raises, and its error replaces the failure.
         """
         self._context.state.roll_back()
         await self._committer.commit_and_wait()
+        await self._committer.flush()
 
     def _begin_batch(self, *, can_divide: bool) -> None:
         """Remember the stream time for a rollback, and count results from 0."""

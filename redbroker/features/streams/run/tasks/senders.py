@@ -45,6 +45,7 @@ class SenderProgress:
     causes        for messages: by time, what has moved the stream time of a sender there
     sent_ms       by partition: the time before which each of them will send no more records
     waiting       the partitions of those whose own time waits for a partition
+    is_held       a failure holds one of them, or a task before them
     """
 
     behind: dict[int, int] = field(default_factory=dict)
@@ -56,6 +57,7 @@ class SenderProgress:
     causes: dict[int, str] = field(default_factory=dict)
     sent_ms: list[int] = field(default_factory=list)
     waiting: set[int] = field(default_factory=set)
+    is_held: bool = False
 
     def get_slowest_ms(self) -> float:
         """Return the smallest stream time of the senders that have more to process; infinite if there is none."""
@@ -96,6 +98,7 @@ class TaskSnapshot(NamedTuple):
     reached_ms    its `StreamTime.reached_ms`
     progress_ms   like `sent_ms`, but without the records that it may still get from a partition for which it waits
     is_waiting    whether it waits for such a partition
+    is_held       whether a failure holds it
     """
 
     sent_ms: Mapping[str, int]
@@ -111,6 +114,7 @@ class TaskSnapshot(NamedTuple):
     reached_ms: int = -1
     progress_ms: Mapping[str, int] = MappingProxyType({})
     is_waiting: bool = False
+    is_held: bool = False
 
 
 class CatchUpTracker:
@@ -219,7 +223,7 @@ class Survey:
         fastest_ms = max((self.compute_progress(timed_topic).fastest_ms for timed_topic in timed_topics), default=-1)
         upstream_ms = min(fastest_ms, held_upstream.time_ms)
         overdue_ms = self._compute_overdue_ms(sender, topic)
-        result = SenderProgress()
+        result = SenderProgress(is_held=any(progress.is_held for progress in earlier))
         for partition, snapshot in enumerate(self.snapshots[sender]):
             sent_ms = snapshot.sent_ms[topic]
             now_ms = snapshot.now_ms
@@ -248,6 +252,7 @@ class Survey:
                 result.behind[partition] = sent_ms
             result.fastest_ms = max(result.fastest_ms, sent_ms)
             result.causes |= snapshot.causes
+            result.is_held |= snapshot.is_held
             tracker = self._trackers[topic, partition]
             delivered = snapshot.delivered_commit if snapshot.outbox_size else math.inf
             tracker.observe(observed_s, reached, targets, snapshot.commit, delivered)

@@ -23,6 +23,7 @@ from redbroker.features.streams.plan.waits import Waits
 from redbroker.features.streams.run.batch_size import Turns
 from redbroker.features.streams.run.counts import Counts
 from redbroker.features.streams.run.failures import Failures
+from redbroker.features.streams.run.holds import Holds
 from redbroker.features.streams.run.outputs.ahead import SentAhead
 from redbroker.features.streams.run.outputs.outputs import Outputs
 from redbroker.features.streams.run.references import References
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.features.streams.plan.nodes import Node, Source, Subtopology
-    from redbroker.features.streams.run.context import Clock
+    from redbroker.features.streams.run.clock import Clock
     from redbroker.features.streams.state.stores.state import State
 
 
@@ -103,6 +104,16 @@ class Task:
         self.commits = Commits(
             engine, self.keys, self._state_parts, self.counts.total, self._troubles, Owner(application_id)
         )
+        self.holds = Holds(
+            (subtopology.name, partition),
+            self._failures,
+            clock,
+            announce=self.commits.mark_held,
+            on_end=self._resume_reading,
+        )
+        self.has_held_sender = False
+        """Whether a failure held a task upstream, when that was last looked at."""
+        self._on_room: Callable[[str], None] = lambda topic: None
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
         self._has_lost_commits = False
@@ -172,6 +183,16 @@ class Task:
     def has_waiting_records(self) -> bool:
         """Whether the task has records, and takes none while it waits for a partition."""
         return self._waiter.has_waited and self.wait.awaited is not None
+
+    @property
+    def awaits_held_task(self) -> bool:
+        """Whether the task has records, and takes none while a failure holds another task."""
+        return self._waiter.has_waited and (self.has_held_sender or self.ahead.awaits_held_task)
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the task has done all that it can do while a failure holds another task."""
+        return self.awaits_held_task and self._waiter.is_resting and not self.commits.is_running
 
     @property
     def ahead(self) -> SentAhead:
@@ -306,6 +327,7 @@ class Task:
             subtopology=self.subtopology,
             partition=self.partition,
             failures=self._failures,
+            holds=self.holds,
             state=state,
             reads=reads,
             time=stream_time,
@@ -371,7 +393,17 @@ class Task:
         if self.inputs.by_topic[topic].moves_time:
             self.time.note_arrival(self._clock.now_ms())
         self.wake()
-        return self._buffer.has_room(self.inputs.by_topic[topic])
+        return self.has_room(topic)
+
+    def has_room(self, topic: str) -> bool:
+        """Return whether the task needs more records of a topic."""
+        # Records that wait for other tasks take no room. But a held task does not notice when their wait ends.
+        return self._buffer.has_room(self.inputs.by_topic[topic]) and not self.holds.is_held
+
+    def _resume_reading(self) -> None:
+        """Ask for the records of all topics again, which `add` has refused while the task was held."""
+        for source in self.subtopology.sources:
+            self._on_room(source.topic)
 
     def _warn_of_missed_records(self, task_input: Input, records: Sequence[ConsumerRecord]) -> None:
         """Log a warning if the keys or offsets of records that were just read show that results can be missing."""
@@ -411,6 +443,8 @@ class Task:
         If the log had only transaction markers there, no record has woken the task. But it must still commit the new
         offset, to show that everything is processed.
         """
+        if self._waiter.is_blocked:  # it looks by itself
+            return
         for topic, task_input in self.inputs.by_topic.items():
             if self._buffer.read_to(topic) > (task_input.offset or 0):
                 self.wake()
@@ -426,6 +460,7 @@ class Task:
 
         Raises KafkaError. If its code is in `LOST`, this process must take the task again before it can go on.
         """
+        self._on_room = on_room
         context = self.context
         while True:
             if self._has_lost_commits:
@@ -450,7 +485,7 @@ class Task:
                 if processed_count == 0:
                     await self._turns.wait()  # the tasks of a process take turns on the event loop
                     began_s = time.monotonic()
-                processed_count += self._release_room(runs, on_room)
+                processed_count += self._release_room(runs)
                 await self._processor.process(runs)
             is_due_by_stream = self._pipeline.next_due_ms <= self._processor.advance_time()
             is_due = is_due_by_stream or self._pipeline.next_due_clock_ms <= context.clock_ms
@@ -466,17 +501,19 @@ class Task:
     def _take_runs(self, max_count: int) -> Sequence[Run]:
         """Take the next records: of one topic, or of all if they can be processed together.
 
-        The result is empty if the task must wait, also if a replay is too far ahead of the other tasks.
+        The result is empty if the task must wait, also if it is too far ahead of the other tasks.
         """
         self._processor.apply_upstream_limits()
-        if self.ahead.is_too_large and self.time.reached_ms < self._clock.now_ms() - LIVE_MS:
-            return []
+        if self.ahead.is_too_large:
+            is_replay = self.time.reached_ms < self._clock.now_ms() - LIVE_MS
+            if is_replay or self.ahead.awaits_held_task:
+                return []
         if self._pipeline.mixed is not None:
             return self.inputs.take_interleaved(max_count)
         run = self.inputs.take_run(max_count)
         return [] if run is None else [run]
 
-    def _release_room(self, runs: Sequence[Run], on_room: Callable[[str], None]) -> int:
+    def _release_room(self, runs: Sequence[Run]) -> int:
         """Call `on_room` for each topic that needs records after these were taken. Return how many were taken."""
         taken_counts = Counter[Input]()
         for task_input, records in runs:
@@ -484,7 +521,7 @@ class Task:
         for task_input, count in taken_counts.items():
             self._buffer.note_taken(task_input, count)
             if self._buffer.is_half_empty(task_input):
-                on_room(task_input.source.topic)
+                self._on_room(task_input.source.topic)
         return taken_counts.total()
 
     async def close(self) -> None:
@@ -493,13 +530,7 @@ class Task:
         The task stays usable, so `run` also calls this before it sleeps.
         """
         self.context.state.roll_back()
-        await self.commits.finish()
-        for task_input in self.inputs.by_topic.values():
-            if task_input.make_offset_exact():
-                self._committer.has_changes = True
-        if self._committer.has_changes or self.commits.can_trim:
-            await self._committer.begin_commit()
-            await self.commits.finish()
+        await self._committer.flush()
 
     async def abandon(self) -> None:
         """Cancel the running commit and delivery, and free the task's share of the cache.

@@ -32,6 +32,7 @@ from redbroker.features.streams.run.tasks.senders import (
 from redbroker.features.streams.state.stored_waits import WAIT_FIELD
 from redbroker.features.streams.state.stream_time import Limit, Passed, StreamTime, read_cause
 from redbroker.features.streams.storage.keys import TaskKeys
+from redbroker.features.streams.storage.stored_task import is_held
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -95,16 +96,33 @@ class Upstream:
             began_ms = self._clock()
             survey = await self._load_survey(list(latest_ms_by_task), tasks_far_ahead)
             for task in tasks_far_ahead:
-                senders = [survey.compute_progress(topic) for topic in self._awaited_topics & task.ahead.topics]
-                times_ms = [sender.get_slowest_other_ms(task.partition) for sender in senders]
-                if task.wait.sends_waiting_records:
-                    times_ms.append(task.wait.usable_ms)
-                task.ahead.release_until(min(times_ms, default=math.inf))
+                self._update_ahead(task, survey)
             for task, latest_ms in latest_ms_by_task.items():
                 passed = passed_by_task[task].observe(survey)
                 if self._update_limit(task, latest_ms, rows_by_task[task], passed, survey, began_ms):
                     task.wake()
             self._warn_of_stuck_tasks(survey)
+
+    def _update_ahead(self, task: Task, survey: Survey) -> None:
+        """Stop counting those records that a task has sent to internal topics which their readers can process now."""
+        ahead = task.ahead
+        ahead.awaits_held_task = any(survey.compute_progress(topic).is_held for topic in self._find_met_topics(task))
+        if ahead.awaits_held_task:
+            return
+        senders = [survey.compute_progress(topic) for topic in self._awaited_topics & ahead.topics]
+        times_ms = [sender.get_slowest_other_ms(task.partition) for sender in senders]
+        if task.wait.sends_waiting_records:
+            times_ms.append(task.wait.usable_ms)
+        ahead.release_until(min(times_ms, default=math.inf))
+
+    def _find_met_topics(self, sender: Task) -> set[str]:
+        """Return the internal topics for which the records of a task wait: all that their readers await."""
+        met_topics: set[str] = set()
+        for reader in self._timing.subtopologies:
+            awaited_topics = {source.topic for source in reader.sources if source.is_awaited}
+            if not awaited_topics.isdisjoint(sender.ahead.topics):
+                met_topics |= awaited_topics
+        return met_topics
 
     def _update_limit(
         self, task: Task, latest_ms: int, rows: RowLimits, passed: Passed, survey: Survey, began_ms: int
@@ -120,7 +138,8 @@ class Upstream:
         slowest_ms = min((sender.get_slowest_ms() for sender in senders), default=math.inf)
         slowest_ms = rows.hold_events(all_senders, slowest_ms, known_ms=max(latest_ms, fastest_ms))
         caught_up_s = min((sender.caught_up_s for sender in all_senders.values()), default=math.inf)
-        are_senders_live = survey.began_s - caught_up_s <= 2 * LIVE_MS / 1000
+        task.has_held_sender = any(sender.is_held for sender in all_senders.values())
+        are_senders_live = survey.began_s - caught_up_s <= 2 * LIVE_MS / 1000 and not task.has_held_sender
         task.inputs.live_until_ms = began_ms + 2 * LIVE_MS if are_senders_live else -1
         # The checkpoint is an earlier moment, and the latest time of the records that the task had then. Once all
         # senders have caught up to that moment, these records stop waiting, and a new checkpoint is set.
@@ -149,11 +168,11 @@ class Upstream:
         return reachable_ms > time.reached_ms or time.cap_due_time(reachable_ms) > time.now_ms
 
     def _warn_of_stuck_tasks(self, survey: Survey) -> None:
-        """Log the slowest sender of each topic, once, if it does not go on although it waits for no other task."""
+        """Log the slowest sender of each topic, once, if it does not go on although nothing holds it back."""
         for topic, progress in survey.progress_by_topic.items():
             sender = self._timing.sender_by_topic[topic]
             earlier = [survey.progress_by_topic[source.topic] for source in sender.sources if source.internal]
-            if not progress.behind or any(upstream.behind for upstream in earlier):
+            if not progress.behind or progress.is_held or any(upstream.behind for upstream in earlier):
                 continue
             slowest_partition = min(progress.behind, key=progress.behind.__getitem__)
             if self._waits_for_partition(survey, sender, slowest_partition):
@@ -186,7 +205,9 @@ class Upstream:
             senders.update(timing.sender_by_topic[topic] for topic in task.awaited_topics)
             if task.holds_results:
                 senders.update(timing.get_peers(task.subtopology))
-        senders.update(task.subtopology for task in tasks_far_ahead)
+        for task in tasks_far_ahead:
+            senders.add(task.subtopology)
+            senders.update(timing.sender_by_topic[topic] for topic in self._find_met_topics(task))
         subtopologies = list(timing.find_needed(senders))
         began_s = asyncio.get_running_loop().time()
         all_snapshots = await asyncio.gather(*map(self._load_snapshots, subtopologies))
@@ -207,7 +228,7 @@ class Upstream:
         storage = self._engine.storage
         input_topics = [source.topic for source in subtopology.sources]
         output_topics = self._timing.list_internal_outputs(subtopology)
-        fields = ["cause", "commit", "delivered", "time", "seen", "wanted", "due", "reached", WAIT_FIELD]
+        fields = ["cause", "commit", "delivered", "time", "seen", "wanted", "due", "reached", "failed", WAIT_FIELD]
         fields += (f"in {topic}" for topic in input_topics)
         for topic in output_topics:
             fields += f"sent {topic}", f"held {topic}", f"reached {topic}"
@@ -258,6 +279,7 @@ def _decode_snapshot(
         reached_ms=int(stored["reached"] or -1),
         progress_ms={topic: int(stored[f"reached {topic}"] or -1) for topic in output_topics},
         is_waiting=bool(stored[WAIT_FIELD]),
+        is_held=is_held(stored["commit"], stored["failed"]),
     )
 
 

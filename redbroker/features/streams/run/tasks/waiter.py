@@ -12,7 +12,7 @@ from redbroker.features.streams.run.tasks.log_ends import load_end_offsets
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.features.streams.run.context import Clock
+    from redbroker.features.streams.run.clock import Clock
     from redbroker.features.streams.run.tasks.committer import Committer
     from redbroker.features.streams.run.tasks.input_buffer import InputBuffer
     from redbroker.features.streams.run.tasks.operator_context import OperatorContext
@@ -47,6 +47,7 @@ class Waiter:
         self.wake_count = 0
         self._blocked_since_s = math.inf
         self._wake_clock_ms = math.inf  # when the sleep ends
+        self._is_pausing = False  # between two looks of a blocked task
         self._woken = asyncio.Event()
 
     @property
@@ -65,6 +66,11 @@ class Waiter:
     def has_waited(self) -> bool:
         """Whether the task was blocked, and has made no progress since."""
         return self.is_blocked and self._blocked_since_s < math.inf
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the task is blocked, has stored all that it could process, and was not woken since."""
+        return self._is_pausing and not self._woken.is_set()
 
     @property
     def backoff_s(self) -> float:
@@ -224,6 +230,8 @@ class Waiter:
         delay_s = min(BLOCKED_MAX_DELAY_S, max(BLOCKED_MIN_DELAY_S, self.backoff_s))
         if self._context.wait.holds_record:
             delay_s = BLOCKED_MAX_DELAY_S
+        self._is_pausing = True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(delay_s):
                 await self._woken.wait()
+        self._is_pausing = False

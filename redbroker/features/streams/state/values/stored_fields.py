@@ -22,7 +22,7 @@ DROPPED_FIELD = Advice(
 
 
 class ChangedClass(StateError, ValueError):
-    """Stored state does not fit its class any more. Skipping a record would not help, so the app stops."""
+    """Stored state does not fit its class any more. Skipping a record would not help, so its task is held."""
 
     def __init__(self, problem: str, fix: str) -> None:
         super().__init__(ErrorCode.STREAMS_INVALID_TOPOLOGY, f"{problem}. Fix: {fix}, or reset the app.")

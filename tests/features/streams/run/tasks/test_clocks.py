@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import KafkaError, Producer, RedBroker, tumbling
+from redbroker import Producer, RedBroker, tumbling
 from tests.support.failures import paused
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
@@ -93,12 +93,13 @@ async def test_times_that_have_passed_can_be_far_after_the_timestamps(
 
 
 @pytest.mark.parametrize(("minutes", "waited"), [([120], "1m"), ([120, 0, 1], "1d")])
-async def test_a_time_far_ahead_of_the_clock_or_of_later_records_stops_the_app(minutes: list[int], waited: str) -> None:
+async def test_a_time_far_ahead_of_the_clock_or_of_later_records_fails(minutes: list[int], waited: str) -> None:
     records = [("k", {"ms": MS + minute * MINUTE}, MS) for minute in minutes]
-    with pytest.raises(KafkaError, match="too far in the future"):
-        async with make_deliveries().test(start=START) as t:
-            await t.advance(waited)
-            await send_together(t, "parcels", records)
+    async with make_deliveries().test(start=START) as t:
+        await t.advance(waited)
+        await send_together(t, "parcels", records)
+        [(_, error)] = t.failures
+        assert "too far in the future" in str(error)
 
 
 @pytest.mark.parametrize(("in_value", "ahead_min"), [(True, 59), (False, 59), (True, 61)])

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import orjson
 import pytest
 
-from redbroker import KafkaError, RedBroker, hopping, session, sliding, tumbling
+from redbroker import RedBroker, hopping, session, sliding, tumbling
 from redbroker.app.testing.app_test import MemoryConnection
 from redbroker.client.clock import ManualClock
 from redbroker.features.streams.run.operators import time_windows
@@ -348,7 +348,9 @@ def test_windows_whose_input_is_delayed_for_longer_do_not_open_again(seed: int, 
     assert sum(counts.values()) >= sum(event.is_in_time for event in outcome.events if event.topic == "a")
 
 
-def test_results_that_were_due_when_the_app_stopped_are_not_late(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_that_were_due_when_the_app_stopped_are_not_late(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """The stream time has jumped and is stored, but most results of the closed windows have not come out yet."""
     monkeypatch.setattr(time_windows, "RESULTS_MAX", 1)
 
@@ -361,8 +363,8 @@ def test_results_that_were_due_when_the_app_stopped_are_not_late(monkeypatch: py
     async def run() -> int:
         async with MemoryConnection(ManualClock(END_MS), Settings(num_partitions=1)) as connection:
             events = [Event("a", key, START_MS, 0) for key in "xyz"] + [Event("a", "end", START_MS + 9 * SIZE_MS, 0)]
-            with pytest.raises(KafkaError, match="ZeroDivisionError"):
-                await run_app(connection, partial(declare, failing_key="y"), [Run(0, events)])
+            await run_app(connection, partial(declare, failing_key="y"), [Run(0, events)])
+            assert "ZeroDivisionError" in caplog.text
             outcome = await run_app(connection, declare, [Run(STEP_MS, [Event("a", "end", END_MS, 0)])])
             return outcome.results.count(["day", START_MS])
 

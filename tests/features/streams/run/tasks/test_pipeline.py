@@ -1,4 +1,4 @@
-"""Timers and final results that fail: only these are skipped, or the app stops."""
+"""Timers and final results that fail: only these are skipped, or they hold their task."""
 
 from collections import Counter
 from datetime import timedelta
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import KafkaError, RedBroker, tumbling
+from redbroker import RedBroker, tumbling
 from redbroker.features.streams.declare.stream import Stream
 from redbroker.features.streams.run.operators.process import KeyContext
 from redbroker.features.streams.run.operators.sink import Sink
@@ -67,12 +67,13 @@ async def test_only_what_fails_is_skipped(app: RedBroker, make: Any, together: b
 
 
 @pytest.mark.parametrize(("make", "failed"), [(final_results, "The result of k30@0/10 "), (timers, "")])
-async def test_the_app_stops_by_default(app: RedBroker, make: Any, failed: str) -> None:
+async def test_what_fails_holds_its_task_by_default(app: RedBroker, make: Any, failed: str) -> None:
     make(app.stream("in", partitions=1)).to("out")
     async with app.test() as t:
         await send_together(t, "in", [(key, 1, 1) for key in ("k29", "k30")])
-        with pytest.raises(KafkaError, match=f"{failed}cannot be processed: ValueError: k30 is wrong"):
-            await send_together(t, "in", [("end", 1, 10)])
+        await send_together(t, "in", [("end", 1, 10)])
+        assert [str(error) for _, error in t.failures] == ["k30 is wrong"]
+        assert f"{failed}cannot be processed: ValueError: k30 is wrong" in app.health()["streams"]["problem"]
         assert await t.sent("out") == []
         assert t.failures
 

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from redbroker import KafkaError, RedBroker
+from redbroker import RedBroker
 from redbroker.features.streams.run import batch_size
 from redbroker.features.streams.run.tasks.task import Task
 from tests.support.apps import instance_of
@@ -66,17 +66,15 @@ async def test_large_records_fit_into_internal_topics(app: RedBroker) -> None:
         assert list(map(len, await t.sent("out"))) == [1_048_000, 3_000_000]
 
 
-async def test_a_failure_leaves_the_group_although_the_app_stops(valkey: Server) -> None:
-    """The app ends at different moments while its failed streams stop. The next one gets the partitions at once."""
+async def test_a_held_task_is_handed_on_when_its_app_stops(valkey: Server) -> None:
+    """The app ends at different moments after a failure. The next one gets the partitions at once."""
     async with asyncio.timeout(20):
         for moment in range(0, 40, 4):
             app = RedBroker(valkey.url, application_id="words")
             app.stream("lines", partitions=1).map(lambda line: 1 / 0)
             async with app:
                 await app.send("lines", "a")
-                assert instance_of(app).streams is not None
-                with pytest.raises(KafkaError, match="ZeroDivisionError"):
-                    while not await instance_of(app).streams.is_settled():  # noqa: ASYNC110
-                        await asyncio.sleep(0)
+                while not app.health()["streams"]["held_tasks"]:  # noqa: ASYNC110
+                    await asyncio.sleep(0)
                 for _ in range(moment):
                     await asyncio.sleep(0)
