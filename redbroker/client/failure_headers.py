@@ -129,19 +129,31 @@ def build_failure_headers(
     earlier attempts that the record's headers contain.
     """
     before = before or parse_history(record)
-    cause = format_error(error)[:CAUSE_LENGTH_MAX]
+    history = before._replace(attempts=before.attempts + 1, group=group)
+    headers = build_history_headers(record, history, format_error(error), due_ms)
+    if due_ms is None and error.__traceback__ is not None:
+        traceback = format_traceback(error, TRACEBACK_BYTES_MAX)
+        headers.append((HEADER_PREFIX + "traceback", traceback.encode(errors="replace")))
+    return headers
+
+
+def build_history_headers(
+    record: ConsumerRecord, history: History, cause: str, due_ms: int | None
+) -> list[tuple[str, bytes | None]]:
+    """Return a record's own headers, and new ones with the attempts, the group and the origin of `history`.
+
+    `cause` describes the error of the last attempt. `due_ms` is the time of the next one, if there is one.
+    """
     failure_headers: dict[str, str] = {
-        "attempt": str(before.attempts + 1),
-        "group": group,
-        "origin": format_origin(before),
-        "cause": cause,
+        "attempt": str(history.attempts),
+        "group": history.group,
+        "origin": format_origin(history),
+        "cause": cause[:CAUSE_LENGTH_MAX],
     }
     if due_ms is not None:
         failure_headers["due-ms"] = str(due_ms)
         if rerun_id := read_rerun_id(record):
             failure_headers["rerun"] = rerun_id
-    elif error.__traceback__ is not None:
-        failure_headers["traceback"] = format_traceback(error, TRACEBACK_BYTES_MAX)
     headers = [(name, value) for name, value in record.headers if not name.startswith(HEADER_PREFIX)]
     for name, value in failure_headers.items():
         headers.append((HEADER_PREFIX + name, value.encode(errors="replace")))
@@ -167,6 +179,11 @@ def read_rerun_id(record: ConsumerRecord) -> str:
         if name == RERUN_HEADER and value:
             return bytes(value[:RERUN_ID_LENGTH]).decode(errors="replace")
     return ""
+
+
+def has_at_fault_header(record: ConsumerRecord) -> bool:
+    """Return whether the last attempt of a retry has had an error of `outage_on` while other calls succeeded."""
+    return any(name == AT_FAULT_HEADER for name, _ in record.headers)
 
 
 def _parse_number(word: bytes | None) -> int:

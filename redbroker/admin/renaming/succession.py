@@ -280,8 +280,8 @@ def _is_ahead(partition: TopicPartition, old: _Offsets, new: _Offsets) -> bool:
     # A waiting record holds the offset. So compare what the metadata says about finished records after it.
     old_end = find_done_end(old_commit.offset, old_commit.metadata)
     new_end = find_done_end(new_commit.offset, new_commit.metadata)
-    has_nothing_after_offset = old_end == old_commit.offset
-    if has_nothing_after_offset or copy_done(old_commit.metadata) == copy_done(new_commit.metadata):
+    old_note = copy_done(old_commit.metadata)  # it can also have only the attempts of waiting records
+    if not old_note or old_note == copy_done(new_commit.metadata):
         return False
     return partition in new.copied or old_end > new_end
 

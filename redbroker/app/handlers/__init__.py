@@ -17,6 +17,7 @@ reader.py                          polls the records, and knows how far each par
 pauses.py                          pauses a partition that is full, or whose next retry is not due
 read_limits.py                     how far a partition is read past a record that waits
 due_times.py                       when the records of retry topics are due
+earlier_attempts.py                how a record goes on waiting that has failed for an earlier owner
 committer.py                       decides when to commit
 rebalances.py                      takes over partitions, and hands them on with a last commit
 health.py, due_steps.py            the state for `app.health()`, and the steps whose delay is a stall

@@ -2,6 +2,7 @@
 
 Consumer.getmany ──► a retry that is not due: pause its partition until then
                 ├──► a record that the previous owner has noted as done: pass over it
+                    ├──► one that has used some of its limited attempts there: Executor, where it goes on waiting
                 └──► any other: Executor
 """
 
@@ -12,6 +13,7 @@ from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.commit.resent_events import ResentEvents
 from redbroker.app.handlers.commit.reset_limits import ResetLimits
 from redbroker.app.handlers.due_times import DueTimes
+from redbroker.app.handlers.earlier_attempts import restore_failure
 from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.record_loader import RecordLoader
@@ -228,11 +230,22 @@ class RecordReader:
         if partition not in self._executor.partitions:
             backlog = self._executor.add_partition(partition, record.offset)
             self._done_notes.begin(partition, record.offset, backlog)
-        if partition in self._done_notes.catching_up:  # the previous owner's commit lists done records from here on
+        key = record.key or self._choose_key(record)  # that is for records without a key
+        if partition in self._done_notes.catching_up:  # the previous owner's commit describes records from here on
             is_done = await self._done_notes.pass_over(partition, record, end_offset)
             if is_done or partition in self._dropped_partitions:
                 return
-        key = record.key or self._choose_key(record)  # that is for records without a key
+            if self._done_notes.is_full_after_catching_up(partition):
+                # Read the rest of this poll later. Otherwise each deploy would add to the note, until it overflows.
+                self._dropped_partitions.add(partition)
+                await seek_fetched(self._consumer, partition, record.offset)
+                return
+            used = self._done_notes.get_used_attempts(partition, record.offset)
+            # Without a limit, the record runs at once: this deploy may be its fix, and it has no attempts to lose.
+            if used is not None and self._subscription.has_limited_attempts:
+                failure = restore_failure(self._subscription, record, used, self._clock.now_ms())
+                self._executor.submit_failed(partition, key, failure, end_offset)
+                return
         self._executor.submit(partition, key, record, end_offset)
 
     # --- after each poll -----------------------------------------------------------------------------------------

@@ -66,7 +66,8 @@ class GroupPositions:
         position = GroupPosition.parse(commit.offset, commit.metadata, entries)
         if position.done is None:
             return position
-        return position.cut_at(await self._load_valid_end(partition, position.done.leader_epoch, position.done.end))
+        described_end = position.done.find_described_end()
+        return position.cut_at(await self._load_valid_end(partition, position.done.leader_epoch, described_end))
 
     async def load_open(
         self, group: str, partition: TopicPartition, commit: Committed, start: int, end: int

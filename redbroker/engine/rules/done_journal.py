@@ -53,7 +53,7 @@ class JournalPointer(NamedTuple):
 class JournalEntry(NamedTuple):
     """A change of a note. The first entry of a journal describes all records, from 0 to `note.end`.
 
-    note      the new note, but with only those open ranges that lie in `described`
+    note      the new note, but with only the open ranges that lie in `described`, and the attempts that are new
     described the offsets that have been read since the last entry
     finished  earlier records that have been done since
     """
@@ -104,7 +104,8 @@ def replay(packed_entries: Iterable[bytes]) -> DoneRecords | None:
 
     The first entry is a whole list (`note`): all records before its `end` are done, except the `open_ranges`. Each
     later one replaces the open ranges in the offsets that it has `described`, and names earlier records that have
-    `finished`. The other fields come from the last entry.
+    `finished`. It also replaces the attempts of the records that have failed since. The other fields come from the last
+    entry.
     """
     try:
         entries = [_unpack(packed) for packed in packed_entries]
@@ -119,12 +120,16 @@ def replay(packed_entries: Iterable[bytes]) -> DoneRecords | None:
     # applied at once.
     open_ranges = subtract_ranges(first.note.open_ranges, [(changes[0].described[0], changes[-1].described[1])])
     finished: list[Range] = []
+    attempts = dict(first.note.attempts)
     for change in changes:
+        attempts.update(change.note.attempts)
         open_ranges += change.note.open_ranges
         finished += change.finished
     note = changes[-1].note
     open_ranges = subtract_ranges(sorted(open_ranges), sorted(finished))
-    return note._replace(open_ranges=clip_ranges(open_ranges, 0, note.end))
+    note = note._replace(open_ranges=clip_ranges(open_ranges, 0, note.end))
+    open_attempts = {offset: used for offset, used in attempts.items() if not note.contains(offset, key=None)}
+    return note._replace(attempts=open_attempts)
 
 
 def _unpack(packed: bytes) -> JournalEntry:

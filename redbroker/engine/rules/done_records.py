@@ -7,6 +7,8 @@ While a record waits, no commit passes it, but records with other keys are handl
 So a key with any number of waiting records needs one entry, and so does a run of waiting records with any keys.
 Clients that do not know the note read all records from the committed offset again, and skip none.
 
+The note ends with the attempts that waiting records have used: `used_attempts.py`. Version 0.12.0 stops reading there.
+
 If many records wait, the note is in a journal instead: `done_journal.py`. Readers use `group_position.py` for both.
 """
 
@@ -21,6 +23,7 @@ from typing import NamedTuple
 
 from redbroker.engine.rules.ranges import (
     Range,
+    clip_ranges,
     encode_ranges,
     encode_varints,
     list_distances,
@@ -29,6 +32,7 @@ from redbroker.engine.rules.ranges import (
     read_varint,
 )
 from redbroker.engine.rules.skipped_events import PREFIX as LEDGER_PREFIX
+from redbroker.engine.rules.used_attempts import NO_ATTEMPTS, AttemptsByOffset, encode_attempts, read_attempts
 
 PREFIX = "done="
 TERMINATOR = "\0"
@@ -54,6 +58,7 @@ class DoneRecords(NamedTuple):
     leader_epoch  in which they were read. If a failover has truncated the log since, its later offsets mean nothing
     open_ranges   the start and the exclusive end of each, in order
     open_types    like `open_names`, for the events that were skipped: they count only when a commit passes them
+    attempts      those that unfinished records have used, if their number is limited. These can also lie after `end`
     """
 
     end: int
@@ -61,6 +66,11 @@ class DoneRecords(NamedTuple):
     open_ranges: Sequence[Range]
     open_names: Mapping[bytes, int]
     open_types: Mapping[bytes, int]
+    attempts: AttemptsByOffset = NO_ATTEMPTS
+
+    def find_described_end(self) -> int:
+        """Return the offset from which it says nothing: no record there is done, or has used an attempt."""
+        return max(self.end, max(self.attempts, default=-1) + 1)
 
     def contains(self, offset: int, key: bytes | None) -> bool:
         """Return whether a record is done, or was skipped for its type.
@@ -75,11 +85,18 @@ class DoneRecords(NamedTuple):
             return False
         return not self.open_names or offset < self.open_names.get(name_key(key), self.end)
 
+    def cut_at(self, end: int) -> DoneRecords:
+        """Return the note without what it says from `end` on."""
+        attempts = {offset: used for offset, used in self.attempts.items() if offset < end}
+        done_end = min(end, self.end)
+        return self._replace(end=done_end, open_ranges=clip_ranges(self.open_ranges, 0, done_end), attempts=attempts)
+
     def continue_with(self, earlier: DoneRecords, position: int) -> DoneRecords:
         """Return this list of done records, which ends at `position`, continued with what `earlier` says of the rest.
 
         `earlier` was committed before, and reaches further than the partition has been read again. The `open_` fields
         say what is not done: ranges of offsets, and by hash the first such offset of a key or of a skipped type.
+        The result has no attempts.
         """
         unread_ranges = [(max(start, position), end) for start, end in earlier.open_ranges if end > position]
         return DoneRecords(
@@ -108,7 +125,7 @@ class DoneRecords(NamedTuple):
             encode_varints(list_distances(self.open_names[name] for name in names)),
             encode_varints(list_distances(self.open_types[name] for name in types)),
         ]
-        return b"".join(parts + names + types)
+        return b"".join([*parts, *names, *types, encode_attempts(self.attempts)])
 
 
 def format_done(committed_offset: int, packed: str) -> str:
@@ -170,6 +187,7 @@ def read_done(data: Iterator[int]) -> DoneRecords:
         open_ranges=open_ranges,
         open_names={bytes(itertools.islice(data, NAME_BYTES)): offset for offset in name_offsets},
         open_types={bytes(itertools.islice(data, NAME_BYTES)): offset for offset in type_offsets},
+        attempts=read_attempts(bytes(data)),
     )
 
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from redbroker.engine.rules.done_journal import JournalPointer, parse_pointer, replay
 from redbroker.engine.rules.done_records import DoneRecords, parse_done
 from redbroker.engine.rules.ranges import Range, clip_ranges, count_offsets, subtract_ranges
+from redbroker.engine.rules.used_attempts import NO_ATTEMPTS
 
 
 class OpenRecords(NamedTuple):
@@ -64,18 +65,17 @@ class GroupPosition(NamedTuple):
         return OpenRecords(count_offsets(open_ranges), first_offset, rest_start)
 
     def advance_to(self, offset: int) -> GroupPosition:
-        """Return the position in which all records before `offset` are done, too."""
+        """Return the position in which all records before `offset` are done, too. The others begin at attempt 1."""
         if self.done is None or self.done.end <= offset:
             return GroupPosition(offset)
         open_ranges = clip_ranges(self.done.open_ranges, offset, self.done.end)
-        return GroupPosition(offset, self.done._replace(open_ranges=open_ranges))
+        return GroupPosition(offset, self.done._replace(open_ranges=open_ranges, attempts=NO_ATTEMPTS))
 
     def cut_at(self, end: int) -> GroupPosition:
         """Return the position without what its note says from `end` on."""
-        if self.done is None or self.done.end <= end:
+        if self.done is None or self.done.find_described_end() <= end:
             return self
-        open_ranges = clip_ranges(self.done.open_ranges, 0, end)
-        return self._replace(done=self.done._replace(end=end, open_ranges=open_ranges))
+        return self._replace(done=self.done.cut_at(end))
 
     def build_pointer(self, journal_name: str) -> JournalPointer:
         """Return what a commit stores to refer to a new journal, whose only entry is `done`: its name and a summary.
@@ -91,7 +91,7 @@ class GroupPosition(NamedTuple):
             end=self.done.end,
             leader_epoch=self.done.leader_epoch,
             first_open=open_records.first_offset,
-            open_count=open_records.listed_count + self.done.end - open_records.rest_start,
+            open_count=open_records.listed_count + max(0, self.done.end - open_records.rest_start),
         )
 
     def _list_open(self, start: int, end: int) -> list[Range]:

@@ -12,6 +12,7 @@ from redbroker.engine.rules.done_records import (
     parse_done,
 )
 from redbroker.engine.rules.ranges import collect_ranges
+from redbroker.engine.rules.used_attempts import CAUSES_MAX, UsedAttempts
 
 KEYS = [None, b"", b"none", b"ann"]
 NOTE = format_done(5, DoneRecords(9, 0, [(5, 6)], {}, {}).pack())
@@ -34,6 +35,17 @@ def test_a_stored_note_has_exactly_the_done_records(base, open_offsets, open_key
         for key in KEYS:
             was_done = offset not in open_offsets and offset < open_keys.get(key, 60)
             assert stored.contains(base + offset, key) == (was_done or offset < position)
+
+
+def test_attempts_only_follow_the_bytes_that_earlier_versions_read() -> None:
+    done = DoneRecords(9, 0, [(5, 6)], {name_key(b"ann"): 7}, {})
+    attempts = {
+        2**40 - number: UsedAttempts(number, 1_800_000_000 + number, f"Érror{number}", is_at_fault=number % 3 == 0)
+        for number in range(1, CAUSES_MAX)
+    }
+    note = done._replace(attempts=attempts)
+    assert note.encode().startswith(done.encode())
+    assert parse_done(5, format_done(5, note.pack())) == note
 
 
 def test_a_note_says_nothing_once_a_tool_has_moved_the_offset() -> None:

@@ -113,7 +113,7 @@ class FailedAttempts:
         self._note_problem(failed, None, has_next_attempt=True)
         self._chain.counts.retried += 1
         self._retry_log.add(self.format_origin(failed.record), failed.attempt, failed.error, waits_for_fix=True)
-        return self._describe_wait(failed)
+        return self._describe_wait(failed)._replace(is_limited=False)
 
     def format_origin(self, record: ConsumerRecord) -> str:
         """Return the position of a record for log lines. In a retry topic, it is still that of the original record."""
@@ -142,6 +142,7 @@ class FailedAttempts:
             reason=format_reason(failed.error),
             attempts=failed.attempt,
             delay_s=self._retry.pause_s(failed.attempt),
+            is_limited=self._subscription.has_limited_attempts,
         )
 
     async def _send_to_retry_topic(self, failed: FailedRecord) -> Failure | None:

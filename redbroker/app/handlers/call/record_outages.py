@@ -11,7 +11,7 @@ from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.base.types import TopicPartition
-from redbroker.client.failure_headers import AT_FAULT_HEADER, find_earlier_attempts
+from redbroker.client.failure_headers import find_earlier_attempts, has_at_fault_header
 from redbroker.client.types import ConsumerRecord
 
 
@@ -66,7 +66,7 @@ class RecordOutages:
         attempts = find_earlier_attempts(record, self._topic).attempts
         # The header says that its last attempt has failed while other records succeeded. On a first attempt, it is not
         # ours: the sender has copied the headers of another record.
-        was_at_fault = attempts > 0 and any(name == AT_FAULT_HEADER for name, _ in record.headers)
+        was_at_fault = attempts > 0 and has_at_fault_header(record)
         outcome = await self._watch.judge(
             handler,
             self._build_watch_key(record),

@@ -1,8 +1,8 @@
 """Keeps the notes of done records (`engine/rules/done_records.py`) of the partitions of one subscription.
 
-A commit gets a note if records are done behind one that has failed or is slow. A small note is part of the metadata,
-and a large one is a journal. Apache Kafka has no journals. There, a partition `is_full` before its note outgrows the
-metadata, and is read no further.
+A commit gets a note if records are done behind one that has failed or is slow, or if a waiting record has used some of
+its limited attempts. A small note is part of the metadata, and a large one is a journal. Apache Kafka has no journals.
+There, a partition `is_full` before its note outgrows the metadata, and is read no further.
 
 A stored note is only ever replaced by one that says more. If the new one cannot be stored, the old one stays.
 """
@@ -19,7 +19,6 @@ from redbroker.app.sending.result_buffer import IsDone
 from redbroker.base.types import TopicPartition
 from redbroker.engine.metadata.configs import METADATA_MIN
 from redbroker.engine.rules.done_journal import parse_pointer
-from redbroker.engine.rules.group_position import find_done_end
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.commit.skipped_events import SkippedEvents
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
     from redbroker.engine.groups.offsets import Committed
     from redbroker.engine.interface import ClientDoneJournals
+    from redbroker.engine.rules.used_attempts import UsedAttempts
 
 METADATA_MAX = 4_096
 DELIVERY_CHARACTERS = 100
@@ -54,7 +54,7 @@ class DoneNotes:
         self._metadata_max = METADATA_MAX  # until the cluster rejects that
         self._partitions: dict[TopicPartition, PartitionNotes] = {}  # those of which a record has arrived
         self.catching_up: dict[TopicPartition, InheritedNote] = {}
-        """The partitions whose next record may be done already, each with the note of its previous owner."""
+        """The partitions whose next record may be done or have failed, each with the note of its previous owner."""
 
     # --- reading -------------------------------------------------------------------------------------------------
 
@@ -67,7 +67,7 @@ class DoneNotes:
         """
         self.forget(partition)
         commit = self._find_inherited_commit(partition, offset)
-        if commit is not None and find_done_end(commit.offset, commit.metadata) > offset:
+        if commit is not None and Note.parse(commit.offset, commit.metadata).described_end > offset:
             self.catching_up[partition] = InheritedNote(
                 self._group,
                 partition,
@@ -108,10 +108,20 @@ class DoneNotes:
         if await inherited.contains(record):
             notes.backlog.pass_over(end_offset)
             return True
-        if record.offset >= inherited.done.end and self._partitions.get(partition) is notes:  # it may be lost by now
+        if record.offset >= inherited.described_end and self._partitions.get(partition) is notes:  # it may be lost
             notes.tries.ask_for_another()  # make this member's note anew: it can be shorter now
+            self.measure(partition)
             del self.catching_up[partition]
         return False
+
+    def is_full_after_catching_up(self, partition: TopicPartition) -> bool:
+        """Return whether the note has no room for a record at which `pass_over` has just ended `catching_up`."""
+        return partition not in self.catching_up and self.is_full(partition) and self.is_writing(partition)
+
+    def get_used_attempts(self, partition: TopicPartition, offset: int) -> UsedAttempts | None:
+        """Return the attempts that a record has used with earlier owners, if any. Call `pass_over` first."""
+        inherited = self.catching_up.get(partition)
+        return None if inherited is None else inherited.done.attempts.get(offset)
 
     def measure(self, partition: TopicPartition) -> None:
         """Without journals, bring `is_full` up to date: quick handlers could overfill the metadata between commits."""
@@ -124,9 +134,9 @@ class DoneNotes:
     async def renew(self, closing: Collection[TopicPartition], timeout_s: float) -> None:
         """Before a commit, update each partition's note: the list of records that are done after the committed offset.
 
-        A `closing` partition gets its last commit, so its note must have all that is done. The others get a new note
-        only if a record waits or is slow, or an inherited note still applies. Otherwise the next offset soon covers the
-        done records.
+        A `closing` partition gets its last commit, so its note must have all that is done, and all used attempts. The
+        others get a new note only if a record waits or is slow, or an inherited note still applies. Otherwise the next
+        offset soon covers the done records.
         """
         now_s = time.monotonic()
         renewals = []
@@ -134,11 +144,11 @@ class DoneNotes:
             backlog = notes.backlog
             notes.slow_watch.update(backlog.unfinished, now_s)
             if partition in closing:
-                is_due = notes.is_outdated
+                is_due = notes.is_outdated or bool(backlog.attempts)
             else:
-                is_due = self.is_ahead(partition) and notes.tries.is_due(backlog.done_count, now_s)
-            # If nothing is done behind the first unfinished record, the committed offset alone says all.
-            if is_due and notes.done_end > backlog.first_unfinished and self._may_write(partition):
+                is_due = self.is_ahead(partition) and notes.tries.is_due(backlog.change_count, now_s)
+            # If nothing is known from the first unfinished record on, the committed offset alone says all.
+            if is_due and notes.described_end > backlog.first_unfinished and self._may_write(partition):
                 renewals.append(notes.renew(timeout_s))
         if renewals:
             await asyncio.gather(*renewals)

@@ -36,13 +36,14 @@ class _CountedNote(NamedTuple):
     done: DoneRecords
     counts_before: list[int]
     """For each open range, the number of offsets in the earlier ones. Then the number in all."""
+    described_end: int
 
     @classmethod
     def build(cls, done: DoneRecords) -> _CountedNote:
         """Return a note with its index, and without the open ranges after its end."""
         open_ranges = clip_ranges(done.open_ranges, 0, done.end)
         counts_before = [0, *itertools.accumulate(end - start for start, end in open_ranges)]
-        return cls(done._replace(open_ranges=open_ranges), counts_before)
+        return cls(done._replace(open_ranges=open_ranges), counts_before, done.find_described_end())
 
 
 class InheritedNote:
@@ -72,6 +73,11 @@ class InheritedNote:
         """What the earlier owners have done."""
         return self._note.done
 
+    @property
+    def described_end(self) -> int:
+        """No record from this offset on is done, or has used an attempt."""
+        return self._note.described_end
+
     async def contains(self, record: ConsumerRecord) -> bool:
         """Return whether an earlier owner has done a record, by the list in its last commit (its "note").
 
@@ -99,7 +105,7 @@ class InheritedNote:
 
         The previous owner's note lists them as sorted ranges. If there is none, the offset is the end of the note.
         """
-        done, counts_before = self._note
+        done, counts_before, _ = self._note
         ranges = done.open_ranges
         next_index = bisect_right(ranges, (start_offset, math.inf))  # of the first range that begins after it
         later_count = counts_before[-1] - counts_before[next_index]
@@ -143,5 +149,5 @@ class InheritedNote:
         )
         if end_offset is None and done.leader_epoch >= 0:  # the log has nothing of that epoch
             end_offset = 0
-        if end_offset is not None and end_offset < done.end:
-            self._note = _CountedNote.build(done._replace(end=end_offset))
+        if end_offset is not None and end_offset < self.described_end:
+            self._note = _CountedNote.build(done.cut_at(end_offset))

@@ -38,6 +38,7 @@ class JournalWriter:
         self._progress = progress
         self._current: _Journal | None = None  # None if the next note must begin a new journal
         self._stored_end = 0  # `OwnNote.own_end` of the last stored note
+        self._stored_attempt_count = 0  # its `attempt_count`
         self._names: set[str] = set()  # of the journals that Redis may have: begun by this member, or inherited
 
     def delete_when_unused(self, name: str) -> None:
@@ -62,6 +63,7 @@ class JournalWriter:
         self._progress.forget_newly_done(offsets_in_entry)
         self._current = journal
         self._stored_end = note.own_end
+        self._stored_attempt_count = note.attempt_count
         return pointer
 
     def begin_anew(self) -> None:
@@ -93,13 +95,14 @@ class JournalWriter:
         `note` of what is done, and begins a new journal, whose changes may get about as large as this first entry.
         """
         current = self._current
-        if current is not None and current.has_room:
-            entry = note.describe_change(self._stored_end)
+        # After a failover, other records can have the offsets for which earlier entries have attempts.
+        if current is not None and current.has_room and current.pointer.leader_epoch == note.leader_epoch:
+            entry = note.describe_change(self._stored_end, self._stored_attempt_count)
             packed_entry = entry.pack()
             pointer = note.point_to(current.pointer.name, current.pointer.entry_count + 1, entry)
             bytes_left = current.bytes_left - len(packed_entry) - ENTRY_BYTES
         else:
-            entry = JournalEntry.from_note(note.describe())
+            entry = JournalEntry.from_note(note.describe_all())
             packed_entry = entry.pack()
             pointer = note.point_to(create_name(), 1, entry)
             bytes_left = max(CHANGE_BYTES_MIN, len(packed_entry))

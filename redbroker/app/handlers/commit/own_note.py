@@ -1,4 +1,7 @@
-"""Describes what is done in a partition, from its backlog and its inherited note. There is no I/O here."""
+"""Describes what is done in a partition and which attempts are used, from its backlog and its inherited note.
+
+There is no I/O here.
+"""
 
 from bisect import bisect_left
 from collections.abc import Mapping
@@ -7,6 +10,7 @@ from typing import TYPE_CHECKING
 from redbroker.engine.rules.done_journal import JournalEntry, JournalPointer
 from redbroker.engine.rules.done_records import DoneRecords, name_key, name_type
 from redbroker.engine.rules.ranges import collect_ranges
+from redbroker.engine.rules.used_attempts import UsedAttempts
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.commit.inherited_note import InheritedNote
@@ -36,9 +40,12 @@ class OwnNote:
     ) -> None:
         self._backlog = backlog
         self._inherited = inherited
-        self._leader_epoch = leader_epoch
+        self.leader_epoch = leader_epoch
+        if inherited is not None and backlog.read_end < inherited.described_end:
+            self.leader_epoch = inherited.done.leader_epoch  # a later failover may have replaced the unread records
         self._open_types = {name_type(type_name): offset for type_name, offset in first_skips.items()}
         self.done_count = backlog.done_count
+        self.attempt_count = backlog.attempt_count
 
         # This member's backlog says what is done before `own_end`, which never goes back. The previous owner's list of
         # done records (`inherited`) can reach further, and then says it for the rest. "Open" means unfinished.
@@ -48,7 +55,7 @@ class OwnNote:
             self.own_end = max(earlier_end, backlog.read_end)
             first_later_open, later_open_count = inherited.measure_open(self.own_end)
         else:
-            self.own_end = max(earlier_end, backlog.done_end)
+            self.own_end = max(earlier_end, backlog.done_end, backlog.first_unfinished)
             first_later_open = self.own_end
             later_open_count = 0
         self._own_open_count = bisect_left(backlog.unfinished, self.own_end)  # unfinished records before `own_end`
@@ -60,7 +67,7 @@ class OwnNote:
         """Return which records are done: by this member before `own_end`, and by the previous owner from there on.
 
         The result lists the unfinished ("open") offsets. With `names_keys`, a key with many waiting records gets one
-        entry, its hash and first offset, in place of all their offsets.
+        entry, its hash and first offset, in place of all their offsets. The caller adds the attempts, if they fit.
         """
         open_offsets = self._backlog.unfinished[: self._own_open_count]
         open_names: dict[bytes, int] = {}
@@ -70,17 +77,31 @@ class OwnNote:
         note = self._build(open_offsets, open_names)
         return note if self._unread is None else note.continue_with(self._unread, self.own_end)
 
-    def describe_change(self, earlier_end: int) -> JournalEntry:
+    def collect_attempts(self) -> dict[int, UsedAttempts]:
+        """Return the used attempts by offset: of this member's records, and of those that it has not read yet."""
+        attempts = dict(self._backlog.attempts)
+        if self._inherited is not None:
+            read_end = self._backlog.read_end
+            attempts |= {offset: used for offset, used in self._inherited.done.attempts.items() if offset >= read_end}
+        return attempts
+
+    def describe_all(self) -> DoneRecords:
+        """Return which records are done, with all used attempts."""
+        return self.describe()._replace(attempts=self.collect_attempts())
+
+    def describe_change(self, earlier_end: int, earlier_attempt_count: int) -> JournalEntry:
         """Return what has changed since the last stored list of done records, which ended at `earlier_end`.
 
         The result is the next entry of the journal, which stores that list as a whole one followed by changes. It has
-        the unfinished records from `earlier_end` on, and the earlier records that are done since.
+        the unfinished records from `earlier_end` on, the earlier records that are done since, and the attempts that
+        were used since `attempt_count` was `earlier_attempt_count`.
         """
         backlog = self._backlog
         first_index = bisect_left(backlog.unfinished, earlier_end)
         note = self._build(backlog.unfinished[first_index : self._own_open_count], open_names={})
         if self._unread is not None:  # the first entry of the journal has its open ranges already
             note = note.continue_with(self._unread._replace(open_ranges=()), self.own_end)
+        note = note._replace(attempts=backlog.find_new_attempts(earlier_attempt_count))
         finished = collect_ranges(sorted(backlog.newly_done))
         return JournalEntry(note, described=(earlier_end, self.own_end), finished=finished)
 
@@ -109,7 +130,7 @@ class OwnNote:
                 names[name] = min(offset, names.get(name, offset))
         return DoneRecords(
             end=self.own_end,
-            leader_epoch=self._leader_epoch,
+            leader_epoch=self.leader_epoch,
             open_ranges=collect_ranges(open_offsets),
             open_names=names,
             open_types=self._open_types,

@@ -13,6 +13,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine.rules.done_journal import JournalPointer, parse_pointer
 from redbroker.engine.rules.done_records import DoneRecords, format_done, parse_done
 from redbroker.engine.rules.group_position import find_done_end
+from redbroker.engine.rules.used_attempts import AttemptsByOffset
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.commit.inherited_note import InheritedNote
@@ -28,6 +29,8 @@ FULL_SHARE = 0.8
 """Of the room in the metadata. The rest is for the records that are read already."""
 SMALL_RECORDS_MAX = 1_000
 """With more open records, a note is a journal, so that a commit does not get dearer with each."""
+METADATA_ATTEMPTS_MAX = 10_000
+"""Without journals, a note has the attempts of at most so many records. Trying more would take too long."""
 SLOW_S = 1.0
 """A record is slow once it has held the commit for so long. The last commit of a partition does not wait for that."""
 RECORDS_PER_S = 100_000
@@ -50,12 +53,19 @@ class Note(NamedTuple):
     """How many of the records that this member has read were done when it made the note."""
     is_own_done: IsDone = lambda _offset, _key: False
     """Returns whether it says that this member has done a record."""
+    described_end: int = 0
+    """A commit before this offset needs the note: for done records, or for the attempts that records have used."""
 
     @classmethod
     def parse(cls, offset: int, metadata: str) -> Note:
         """Return the note of a stored commit."""
         done = parse_done(offset, metadata)
-        return cls(find_done_end(offset, metadata), done.pack() if done else "", parse_pointer(offset, metadata))
+        pointer = parse_pointer(offset, metadata)
+        done_end = find_done_end(offset, metadata)
+        described_end = done_end if done is None else max(done_end, done.find_described_end())
+        if pointer is not None:  # only its journal says how far the attempts reach
+            described_end = max(described_end, offset + 1)
+        return cls(done_end, done.pack() if done else "", pointer, described_end=described_end)
 
     def format(self, offset: int) -> str:
         """Return the words for the metadata of a commit at `offset`, which say which later records are done.
@@ -63,7 +73,7 @@ class Note(NamedTuple):
         They have the packed list, a pointer to a list that is stored apart, or both. Return "" if `offset` covers all
         of it.
         """
-        if self.end <= offset:
+        if self.described_end <= offset:
             return ""
         words = [format_done(offset, self.packed)] if self.packed else []
         if self.pointer is not None:
@@ -100,27 +110,30 @@ class SlowRecordWatch:
 
 
 class Tries:
-    """The tries to make a new note. One fails if its note does not fit, or cannot be stored."""
+    """The tries to make a new note. One fails if its note does not fit, or cannot be stored.
+
+    A change is a record that is done, or has used an attempt: see `Progress.change_count`.
+    """
 
     def __init__(self) -> None:
-        self._done_count: int | None = 0  # the done records at the last try. None if that try is to be repeated
+        self._change_count: int | None = 0  # the changes at the last try. None if that try is to be repeated
         self._next_s = 0.0  # no further try begins before this time
 
-    def is_due(self, done_count: int, now_s: float) -> bool:
-        """Return whether another try is useful and allowed, now that so many records are done."""
-        return done_count != self._done_count and now_s >= self._next_s
+    def is_due(self, change_count: int, now_s: float) -> bool:
+        """Return whether another try is useful and allowed, after so many changes."""
+        return change_count != self._change_count and now_s >= self._next_s
 
-    def count_untried(self, done_count: int) -> int:
-        """Return how many of so many done records the last try has not seen."""
-        return done_count if self._done_count is None else done_count - self._done_count
+    def count_untried(self, change_count: int) -> int:
+        """Return how many of so many changes the last try has not seen."""
+        return change_count if self._change_count is None else change_count - self._change_count
 
-    def note_try(self, done_count: int) -> None:
-        """Note a try at which so many records are done."""
-        self._done_count = done_count
+    def note_try(self, change_count: int) -> None:
+        """Note a try after so many changes."""
+        self._change_count = change_count
 
     def ask_for_another(self) -> None:
-        """Make another try useful, even if no further record is done."""
-        self._done_count = None
+        """Make another try useful, even without a further change."""
+        self._change_count = None
 
     def delay_next(self, open_count: int) -> None:
         """Delay the next try, the longer the more unfinished records it has to describe."""
@@ -130,7 +143,7 @@ class Tries:
 class PartitionNotes:
     """Keeps the note for the commits of one partition, while this member owns it.
 
-    inherited     the note of the previous owner, if that has done records which this member reads again
+    inherited     the note of the previous owner, if that describes records which this member reads again
     measure_room  returns how many characters of the metadata a note may have
     """
 
@@ -171,6 +184,14 @@ class PartitionNotes:
         return max(self.note.end, self.backlog.done_end)
 
     @property
+    def described_end(self) -> int:
+        """All records that are known to be done, or to have used attempts, lie before this offset."""
+        backlog = self.backlog
+        own_end = backlog.read_end if backlog.attempts else backlog.done_end
+        inherited_end = 0 if self.inherited is None else self.inherited.described_end
+        return max(self.note.end, own_end, inherited_end)
+
+    @property
     def is_outdated(self) -> bool:
         """Whether records are done that the note does not have."""
         return self.note.done_count != self.backlog.done_count
@@ -180,7 +201,7 @@ class PartitionNotes:
         """Whether so many records are done since the last try of a note that `is_full` may be wrong."""
         backlog = self.backlog
         unmeasured_max = max(UNMEASURED_MIN, len(backlog.unfinished) * UNMEASURED_SHARE)
-        return self.tries.count_untried(backlog.done_count) >= unmeasured_max
+        return self.tries.count_untried(backlog.change_count) >= unmeasured_max
 
     def clear_full_if_covered(self, offset: int) -> None:
         """Clear `is_full` if a commit at `offset` covers all done records, because it then needs no note."""
@@ -190,7 +211,7 @@ class PartitionNotes:
     def go_back_to(self, stored_note: Note) -> None:
         """Continue with the note of an earlier commit, and try a new one as if this member had made none."""
         self.note = stored_note
-        self.tries.note_try(done_count=0)
+        self.tries.note_try(change_count=0)
 
     def close(self) -> None:
         """Note that this member has lost the partition, so that it begins no further write of a journal."""
@@ -210,7 +231,8 @@ class PartitionNotes:
             self.renew_in_metadata()
             return
         done_now = self._begin_new_note()
-        if done_now.open_count <= SMALL_RECORDS_MAX and self._put_in_metadata(done_now.describe()):
+        is_small = max(done_now.open_count, len(self.backlog.attempts)) <= SMALL_RECORDS_MAX
+        if is_small and self._put_in_metadata(done_now.describe_all()):
             self.is_full = False
             return
         note = None
@@ -234,8 +256,10 @@ class PartitionNotes:
 
         Set `is_full`, which pauses reading, if it nearly fills its room there. Only then try a shorter form, with one
         entry for each key that has many waiting records: reports of the lag cannot count the records in such an entry.
+        Used attempts only get the room that is left, so they never pause reading.
         """
-        full_length = self._measure_room() * FULL_SHARE
+        room = self._measure_room()
+        full_length = room * FULL_SHARE
         done_now = self._begin_new_note()
         done = done_now.describe()
         length = len(done.pack())
@@ -247,6 +271,8 @@ class PartitionNotes:
                 length = length_with_names
         self.is_full = length > full_length
         self.tries.delay_next(len(self.backlog.unfinished))  # each try goes over all of these, which takes time
+        if length < room:
+            done = _add_attempts(done, done_now.collect_attempts(), room)
         self._put_in_metadata(done)
 
     # --- inside --------------------------------------------------------------------------------------------------
@@ -254,8 +280,8 @@ class PartitionNotes:
     def _begin_new_note(self) -> OwnNote:
         """Return which records are done now, from which the caller makes a new note for the commits.
 
-        Remember how far that reaches (`own_end`), so that no later note describes less. Also remember how many records
-        are done, so that no further try is due until more are.
+        Remember how far that reaches (`own_end`), so that no later note describes less. Also remember the number of
+        changes, so that no further try is due without another one.
         """
         done_now = OwnNote(
             self.backlog,
@@ -265,7 +291,7 @@ class PartitionNotes:
             earlier_end=self.own_end,
         )
         self.own_end = done_now.own_end
-        self.tries.note_try(done_now.done_count)
+        self.tries.note_try(self.backlog.change_count)
         return done_now
 
     def _put_in_metadata(self, done: DoneRecords) -> bool:
@@ -273,7 +299,13 @@ class PartitionNotes:
         packed = done.pack()
         if len(packed) > self._measure_room():
             return False
-        self.note = Note(done.end, packed, done_count=self.backlog.done_count, is_own_done=done.contains)
+        self.note = Note(
+            done.end,
+            packed,
+            done_count=self.backlog.done_count,
+            is_own_done=done.contains,
+            described_end=done.find_described_end(),
+        )
         return True
 
     async def _write_journal(self, done_now: OwnNote) -> Note | None:
@@ -288,4 +320,24 @@ class PartitionNotes:
             pointer = await self.journal.write(done_now)
         if pointer is None:
             return None
-        return Note(pointer.end, pointer=pointer, done_count=done_now.done_count, is_own_done=self.journal.contains)
+        return Note(
+            pointer.end,
+            pointer=pointer,
+            done_count=done_now.done_count,
+            is_own_done=self.journal.contains,
+            described_end=max(pointer.end, self.described_end),
+        )
+
+
+def _add_attempts(done: DoneRecords, attempts: AttemptsByOffset, length_max: int) -> DoneRecords:
+    """Return the note with the attempts of as many records as fit into `length_max` characters.
+
+    The oldest records come first. So these reach their last attempt despite any deploys, and make room for the next.
+    """
+    offsets = sorted(attempts)[:METADATA_ATTEMPTS_MAX]
+    while offsets:
+        extended = done._replace(attempts={offset: attempts[offset] for offset in offsets})
+        if len(extended.pack()) <= length_max:
+            return extended
+        del offsets[len(offsets) * 2 // 3 :]
+    return done

@@ -115,22 +115,29 @@ class Backlog(Progress):
     def finish(self, items: Sequence[Item]) -> None:
         """Note that these records of one call are done. They must be in the order of their offsets.
 
-        After a failure, also free their share of the memory for waiting records. That state ends when none is left.
+        After a failure, also forget their attempts, and free their share of the memory for waiting records. That state
+        ends when no record is left.
         """
         super().finish(items)
         if self.overtaken:  # records that were still storing their results when the next one of their key could start
             self.overtaken.pop(items[-1].offset, None)
         if self.is_after_failure:
-            self._held_bytes -= sum(item.counted_bytes for item in items)
+            for item in items:
+                self._held_bytes -= item.counted_bytes
+                self.attempts.pop(item.offset, None)
             self.is_after_failure = bool(self.unfinished)
 
     # --- after a failure -----------------------------------------------------------------------------------------
 
-    def put_back(self, item: Item) -> None:
-        """Return a record whose call has ended, and which is not done, to its place in the queue (line) of its key."""
+    def note_failure(self) -> None:
+        """Note that a record must run again, and prepare for keys that wait."""
         self.is_after_failure = True
         self.has_ever_put_back = True
         self.sort_by_key()
+
+    def put_back(self, item: Item) -> None:
+        """Return a record whose call has ended, and which is not done, to its place in the queue (line) of its key."""
+        self.note_failure()
         self._unlist_line(item.key)
         insort(self.lines.setdefault(item.key, []), item, key=by_offset)
         self._list_line(item.key)

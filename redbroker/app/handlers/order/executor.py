@@ -25,7 +25,7 @@ from redbroker.app.calls.outage_watch import FailureOutcome, OutageWatch
 from redbroker.app.handlers.order.backlog import Backlog
 from redbroker.app.handlers.order.item import Item, Key
 from redbroker.app.handlers.order.key_guard import RunningHandler
-from redbroker.app.handlers.order.partition_work import Limits, NotDone, PartitionWork
+from redbroker.app.handlers.order.partition_work import Failure, Limits, NotDone, PartitionWork
 from redbroker.app.handlers.order.waits import FindFunction, Streak, Wait
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.types import TopicPartition
@@ -282,6 +282,14 @@ class Executor:
             self._set_timer(work)
         if len(backlog.unfinished) >= self._limits.in_flight_max and partition not in self.full_partitions:
             self._update_full(work)
+
+    def submit_failed(self, partition: TopicPartition, key: Key, failure: Failure, end_offset: int) -> None:
+        """Queue a record that has failed for an earlier owner of the partition. Its key waits as `failure` says."""
+        work = self._works[partition]
+        item = Item(failure.record.offset, key, failure.record)
+        work.backlog.add(item, end_offset)
+        work.continue_wait(item, failure)
+        self._reschedule(work)
 
     def release(self) -> bool:
         """Let the next call start while the caller's task still stores its result. Return whether one did.

@@ -13,7 +13,9 @@ from redbroker.app.handlers.order.waiting_partition import WaitingPartition
 from redbroker.app.handlers.order.waits import FindFunction, Streak, Wait, find_cause
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
+from redbroker.client.failure_headers import has_at_fault_header
 from redbroker.client.types import ConsumerRecord
+from redbroker.engine.rules.used_attempts import UsedAttempts
 
 
 class Failure(NamedTuple):
@@ -26,6 +28,8 @@ class Failure(NamedTuple):
     delay_s: float = 0.0
     refusal: str = ""
     """Why its dead letter or its copy for a retry topic cannot be stored, if it waits for that."""
+    is_limited: bool = False
+    """Whether it waits for one of a limited number of attempts. Then the next owner of the partition must know that."""
 
 
 class NotDone(BaseException):
@@ -199,6 +203,21 @@ class PartitionWork:
         self.waiting.note_arrival(item)
         self._watch.note_busy((self.partition, item.key))
 
+    def continue_wait(self, item: Item, failure: Failure) -> None:
+        """Let the newest record of the backlog wait without a call, because it has failed for an earlier owner.
+
+        If an earlier record of its key is not done, it just waits for that one, and only keeps its attempts.
+        """
+        backlog = self.backlog
+        backlog.note_failure()
+        if backlog.lines[item.key][0] is item and item.key not in backlog.running_keys:
+            self._prepare_waiting(item, is_outage=False)
+            self._begin_wait(item, failure, duration_ms=0)
+            self._on_wait()
+        else:
+            self._note_attempts(failure)
+            self.note_arrival(item)
+
     def begin_call(self, first: Item) -> list[Item]:
         """Take a slot for the call that begins with the result of `choose`, and return its records.
 
@@ -349,11 +368,8 @@ class PartitionWork:
         done_items = [item for item in items if item.offset not in left_offsets]
         left_items = [item for item in items if item.offset in left_offsets]
         is_outage = all(failure.outcome is not FailureOutcome.COUNTS for failure in not_done.failures)
-        if not is_outage and isinstance(self.waiting, WaitingPartition):  # it may wait for days, so only with its key
-            for key in list(self.backlog.held_keys):
-                self.backlog.let_go(key)
-        if left_items and not self.backlog.held_keys:  # no key waits yet: decide whether keys or the partition wait
-            self.waiting = self._choose_waiting(left_items[0], is_outage=is_outage)
+        if left_items:
+            self._prepare_waiting(left_items[0], is_outage=is_outage)
         for item in left_items:
             self.backlog.put_back(item)
         if left_items and is_outage and not not_done.parts:
@@ -367,6 +383,14 @@ class PartitionWork:
                 self._begin_wait(item, failure, duration_ms)
         self.waiting.note_end(items)  # last, because it chooses the next record to try from the state above
         return done_items
+
+    def _prepare_waiting(self, first_failed: Item, *, is_outage: bool) -> None:
+        """Set `waiting` to the rule by which a failed record is about to wait."""
+        if not is_outage and isinstance(self.waiting, WaitingPartition):  # it may wait for days, so only with its key
+            for key in list(self.backlog.held_keys):
+                self.backlog.let_go(key)
+        if not self.backlog.held_keys:  # no key waits yet: decide whether keys or the partition wait
+            self.waiting = self._choose_waiting(first_failed, is_outage=is_outage)
 
     def _choose_waiting(self, first_failed: Item, *, is_outage: bool) -> WaitingKeys | WaitingPartition:
         """Return the rule for what runs after this failure: the whole partition waits, or only the keys that fail.
@@ -398,6 +422,19 @@ class PartitionWork:
         self.waiting.note_failure(item, wait, duration_ms)
         if failure.outcome is FailureOutcome.SUSPECT:  # an error of `outage_on`: the server's fault, or the record's
             self._sync_with_watch(item.key)
+        if failure.is_limited:
+            self._note_attempts(failure)
+
+    def _note_attempts(self, failure: Failure) -> None:
+        """Let the next commit store how many attempts a record has used, and when its next one is due."""
+        due_ms = self._clock.now_ms() + round(failure.delay_s * 1000)
+        used = UsedAttempts(
+            attempts=failure.attempts,
+            due_s=math.ceil(due_ms / 1000),
+            cause=find_cause(failure.reason),
+            is_at_fault=has_at_fault_header(failure.record),
+        )
+        self.backlog.note_attempts(failure.record.offset, used)
 
     def _sync_with_watch(self, key: Key) -> None:
         """Bring a key that has just failed with an error of `outage_on` up to date with `OutageWatch`.

@@ -4,10 +4,12 @@ first_offset            first_unfinished             done_end                rea
      │      all done           │     some are done      │      none is done      │    not read yet
 """
 
+import itertools
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 
 from redbroker.app.handlers.order.item import Item
+from redbroker.engine.rules.used_attempts import UsedAttempts
 
 
 class Progress:
@@ -28,6 +30,15 @@ class Progress:
         self._collected_end = 0
         self.newly_done: set[int] = set()
         """The offsets before `_collected_end` that are done, and that the journal of done records does not have yet."""
+        self.attempts: dict[int, UsedAttempts] = {}
+        """Those that unfinished records have used, by offset, if they are limited. The latest failure is the last."""
+        self.attempt_count = 0
+        """How often `note_attempts` was called."""
+
+    @property
+    def change_count(self) -> int:
+        """A number that grows whenever a note would say something new."""
+        return self.done_count + self.attempt_count
 
     @property
     def first_unfinished(self) -> int:
@@ -71,7 +82,17 @@ class Progress:
         insort(self.unfinished, offset)
         self.newly_done.discard(offset)
 
+    def note_attempts(self, offset: int, used: UsedAttempts) -> None:
+        """Note the attempts that a record has used, so that the next owner of the partition continues with them."""
+        self.attempts.pop(offset, None)  # moves it to the end
+        self.attempts[offset] = used
+        self.attempt_count += 1
+
     # --- for the journal, which stores only what has changed since its last entry --------------------------------
+
+    def find_new_attempts(self, earlier_count: int) -> dict[int, UsedAttempts]:
+        """Return the attempts that were noted since `attempt_count` was `earlier_count`, and perhaps some others."""
+        return dict(itertools.islice(reversed(self.attempts.items()), self.attempt_count - earlier_count))
 
     def collect_newly_done(self, end_offset: int) -> None:
         """From now on, add each record before `end_offset` to `newly_done` when it is done."""

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import pytest
 
-from redbroker import Connection, RedBroker
+from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers.commit import partition_notes
 from redbroker.app.handlers.commit.deliveries import parse_metadata
 from redbroker.app.handlers.order import backlog
@@ -281,7 +281,7 @@ async def test_a_key_repeats_in_order_from_a_record_whose_result_was_not_stored(
         orders = app.topic("orders", key=str, value=int, partitions=1)
         receipts = app.topic("receipts", key=str, value=int, partitions=1)
 
-        @orders.subscribe(group="history", to=receipts, drain_s=0.1)
+        @orders.subscribe(group="history", to=receipts, drain_s=0.1, retry=Retry(keep_order=False))
         async def note(number: int) -> int | None:
             handled.append(number)
             return number if number == 0 else None

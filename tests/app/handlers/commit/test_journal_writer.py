@@ -1,4 +1,4 @@
-"""Owners of a partition write journals while they read and finish records. The referee is a set of offsets."""
+"""Owners of a partition write journals while they read, fail and finish records. The referee is plain sets."""
 
 import random
 from types import SimpleNamespace
@@ -16,11 +16,14 @@ from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.offsets import Committed
 from redbroker.engine.rules.done_journal import parse_pointer
 from redbroker.engine.rules.group_position import GroupPosition
+from redbroker.engine.rules.used_attempts import UsedAttempts
 from tests.support.reading import FIRST
 
 pytestmark = pytest.mark.slow
 
 END = 400
+State = tuple[set[int], dict[int, UsedAttempts]]
+"""The offsets that are done, and the attempts of the others."""
 
 
 class Journals:
@@ -45,14 +48,15 @@ class Journals:
         return self.entries[name][:count]
 
 
-async def own_partition(journals: Journals, commit: Committed, committed_done: set[int]) -> tuple[Committed, set[int]]:
-    """Work as one owner, and check each note. Return the last commit, and what is done by it."""
+async def own_partition(journals: Journals, commit: Committed, committed_state: State) -> tuple[Committed, State]:
+    """Work as one owner, and check each note. Return the last commit, and what it says."""
     dice = journals.dice
     backlog = Backlog(0, is_parallel=False)
     commits = SimpleNamespace(get_leader_epoch=lambda _: -1)
     inherited = InheritedNote("g", FIRST, commit, commits=commits, journals=journals, skipped_events=None)
     writer = JournalWriter(journals, "g", FIRST, backlog)
-    done = set(committed_done)
+    done = set(committed_state[0])
+    attempts = dict(committed_state[1])
     running: list[Item] = []
     own_end = 0
 
@@ -61,6 +65,10 @@ async def own_partition(journals: Journals, commit: Committed, committed_done: s
             running.remove(item)
             backlog.finish([item])
             done.add(item.offset)
+            attempts.pop(item.offset, None)
+        for item in dice.sample(running, min(len(running), dice.randrange(4))):
+            attempts[item.offset] = UsedAttempts(dice.randrange(1, 200), dice.randrange(2**31), dice.choice("AB"))
+            backlog.note_attempts(item.offset, attempts[item.offset])
 
     journals.meanwhile = finish_some
     for _ in range(dice.randrange(1, 25)):
@@ -72,30 +80,37 @@ async def own_partition(journals: Journals, commit: Committed, committed_done: s
             else:
                 running.append(Item(offset, None, record))
                 backlog.add(running[-1], offset + 1)
+                backlog.is_after_failure = True
+                if offset in attempts:
+                    backlog.note_attempts(offset, inherited.done.attempts[offset])
         finish_some()
         note = OwnNote(backlog, inherited, leader_epoch=-1, first_skips={}, earlier_end=own_end)
         own_end = note.own_end
         noted_done = set(done)
+        noted_attempts = dict(attempts)
         try:
             pointer = await writer.write(note)
         except KafkaError:
             continue
         commit = Committed(0, -1, pointer.format(0))
-        committed_done = noted_done
+        committed_state = (noted_done, noted_attempts)
         assert parse_pointer(0, commit.metadata) == pointer
         stored = GroupPosition.parse(0, commit.metadata, journals.entries[pointer.name])
         assert {offset for offset in range(END) if stored.is_done(offset, None)} == noted_done
+        assert stored.done.attempts == noted_attempts
         assert all(writer.contains(offset, None) == (offset in noted_done) for offset in range(backlog.read_end))
         open_offsets = set(range(pointer.end)) - noted_done
         assert (pointer.first_open, pointer.open_count) == (min(open_offsets, default=pointer.end), len(open_offsets))
-    return commit, committed_done
+    return commit, committed_state
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_each_commit_has_exactly_the_done_records(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_commit_has_exactly_the_done_records_and_attempts(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(journal_writer, "CHANGE_BYTES_MIN", 1_000)
     journals = Journals(random.Random(seed))
     commit = Committed(0)
-    done: set[int] = set()
+    state: State = (set(), {})
     for _ in range(5):
-        commit, done = await own_partition(journals, commit, done)
+        commit, state = await own_partition(journals, commit, state)
