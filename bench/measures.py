@@ -114,8 +114,6 @@ ONE_SEND = (
 TYPED_ROWS = {
     ("rate", "async"): "a backlog, `async def`",
     ("rate", "def"): "a backlog, `def`",
-    ("rate", "async_ordered"): "a backlog, `async def` with `keep_order`",
-    ("rate", "def_ordered"): "a backlog, `def` with `keep_order`",
     ("p50", "async"): "a lone event, `async def`, p50",
     ("p50", "def"): "a lone event, `def`, p50",
 }

@@ -147,8 +147,7 @@ Both libraries keep the order of each key, and acknowledge an event only after i
 timed in another process, from its send until its result is read. *With fsync* means `appendfsync always`.
 
 RedBroker has six partitions and default options. FastStream has six Redis streams with a consumer group, hiredis and
-uvloop, and logs nothing. It has nothing like `Retry(attempts=None, keep_order=True)`, so these rows have its usual
-handler."""
+uvloop, and logs nothing."""
 ONE_REQUEST = """\
 One process asks, and another one replies with a Pydantic model. Each caller makes one request after another, and the
 rows have the median time of one. *As a job* means `send(result=True, expires=…)` and then `result()`. RedBroker uses

@@ -44,17 +44,10 @@ def run_shop(contender: Contender, url: str) -> Iterator[Callable[[str, str], Sa
 
 
 def handle_in_turns(contender: Contender, url: str, prefix: str) -> Turns:
-    """Measure all rows in each turn. FastStream has no retries in order, so these rows have its usual handler."""
+    """Measure all rows in each turn."""
     with run_shop(contender, url) as take:
         while True:
-            samples: Samples = {}
-            for measure, kind in TYPED_ROWS:
-                name = f"{prefix}_{measure}_{kind}"
-                if contender is FASTSTREAM and kind.endswith("_ordered"):
-                    samples[name] = samples[name.removesuffix("_ordered")]
-                else:
-                    samples[name] = take(measure, kind)
-            yield samples
+            yield {f"{prefix}_{measure}_{kind}": take(measure, kind) for measure, kind in TYPED_ROWS}
 
 
 def typed_memory(contender: Contender, sizes: Sizes) -> Turns:

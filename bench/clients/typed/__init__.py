@@ -48,7 +48,7 @@ async def bill_async(order: Order) -> Invoice:
     return bill(order)
 
 
-HANDLERS = {"async": bill_async, "def": bill, "async_ordered": bill_async, "def_ordered": bill}
+HANDLERS = {"async": bill_async, "def": bill}
 
 
 class Client(Protocol):

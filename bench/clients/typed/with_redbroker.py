@@ -7,7 +7,7 @@ import sys
 import uvloop
 
 from bench.clients.typed import HANDLERS, Invoice, Order, take_turns
-from redbroker import Consumer, RedBroker, Retry, TopicPartition
+from redbroker import Consumer, RedBroker, TopicPartition
 
 PARTITIONS = 6
 """As in docs/guides/production.md."""
@@ -47,8 +47,7 @@ def serve(url: str) -> None:
     app = RedBroker(url)
     for kind, handler in HANDLERS.items():
         shop = Shop(app, url, kind)
-        options = {"retry": Retry(attempts=None, keep_order=True)} if kind.endswith("ordered") else {}
-        shop.orders.subscribe(group=kind, to=shop.invoices, **options)(handler)
+        shop.orders.subscribe(group=kind, to=shop.invoices)(handler)
     app.run()
 
 
