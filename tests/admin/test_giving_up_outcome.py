@@ -175,26 +175,34 @@ def test_nothing_is_given_up_without_a_service_or_with_one_of_0_12_without_dlq(
     assert "start its service" in shop.commands.error(command)
 
 
-@pytest.mark.parametrize("exactly_once", [False, True])
+@pytest.mark.parametrize(("exactly_once", "is_named"), [(False, False), (True, False), (True, True)])
 def test_without_the_permission_a_record_waits_until_the_advised_command_has_run(
-    teams: Teams, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
+    teams: Teams, exactly_once: bool, is_named: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(waiting_work, "KEY_WAIT_S", 0.1)
-    shop = Shop(teams, f"denied-{exactly_once}", "kafka")
-    group = f"other-{exactly_once}"  # alice has no permission for topics with this name
+    shop = Shop(teams, f"denied-{exactly_once}-{is_named}", "kafka")
+    group = f"other-{exactly_once}-{is_named}"  # alice has no permission for topics with this name
     teams.redis.out(f"acl add alice -o all --group {group} --transactional-id {group}*")
+    dlq = f"{group}.dlq"
+    grant = f"acl add alice -o create -o write --topic {dlq}"
+    if is_named:
+        teams.redis.out(f"acl add alice -o create -o describe --topic {dlq}")
+        grant = f"acl add alice -o write --topic {dlq}"
     shop.send("kim-1", "kim-2", "ann-1")
-    with shop.run(group=group, exactly_once=exactly_once) as app:
+    with (
+        shop.run(group=group, exactly_once=exactly_once, dlq=dlq if is_named else None) as app,
+        running_console(teams.storage.url) as site,
+    ):
         wait_until(lambda: "1 waiting key" in teams.redis(f"group describe {group}").out, WAIT_S)
         assert not app.connection.engine.topics.refused  # it has not asked for the topic
         errors = [shop.commands.error(f"group give-up {group} {what} --yes") for what in (f"{shop.name}:0:0", "--all")]
-        grant = f"acl add alice -o create -o write --topic {group}.dlq"
         for text in (*errors, teams.redis.out(f"group describe {group}"), teams.redis("doctor").out):
             assert f"redbroker {grant}" in text
+        assert grant in site.get(f"/group?name={group}").text
         assert shop.handled == ["ann-1"]
         teams.redis.out(grant)
         wait_until(lambda: teams.redis(f"group try-now {group} --all --yes") and "kim-2" in shop.handled, WAIT_S)
-    assert len(teams.redis.json(f"dlq list {group}.dlq")) == 1
+    assert len(teams.redis.json(f"dlq list {dlq}")) == 1
 
 
 def test_a_command_of_0_12_gives_up_a_record(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:

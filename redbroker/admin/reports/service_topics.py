@@ -60,8 +60,8 @@ def _pair_dead_letter_topics(facts: ServiceFacts, dead_letters: Sequence[DeadLet
     for topic in sorted(facts.topics):
         yield default_dlq_name(topic), topic
     yield from sorted(declared)
-    for name, group in sorted(facts.groups.items()):
-        for topic in sorted(group.lags):
+    for name in sorted(facts.groups):
+        for topic in sorted(facts.groups[name].lags):
             for own_topic in list_own_dead_letter_topics(topic, name):
                 yield own_topic, topic
     for letters in dead_letters:

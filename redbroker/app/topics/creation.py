@@ -21,9 +21,11 @@ from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.work_topics import READABLE_BYTES, WORK_TOPIC_CONFIGS, FailureTopic
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
+from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.values import ConfigValue
 
 if TYPE_CHECKING:
+    from redbroker.client.remote.brokers import Brokers
     from redbroker.client.remote.engine import RemoteEngine
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
@@ -51,6 +53,7 @@ class AppTopics:
         for subscription in subscriptions:
             self._fallback_names.update(subscription.fallback_retry_topics)
         self._prepared: dict[str, Subscriber] = {}  # the groups' own dead-letter topics that were needed so far
+        self._writable_names: set[str] = set()  # the dead-letter topics for which the permission Write is checked
         self._creation_lock = asyncio.Lock()
 
     async def create(self) -> None:
@@ -114,17 +117,21 @@ class AppTopics:
 
         Raises KafkaError if that fails, or if this login may not write to it.
         """
-        if subscription.dlq:  # the start has created it
-            return subscription.dlq
         async with self._creation_lock:
             name = self.choose_dead_letter_topic(subscription)
-            if name not in self._prepared or name not in self._engine.topics.all():
+            is_ready = name in self._prepared and name in self._engine.topics.all()
+            if not (subscription.dlq or is_ready):  # the start has created a named one
                 await self._create_dead_letter_topic(name, subscription)
                 self._prepared[name] = subscription
+            if name not in self._writable_names:
+                # With `exactly_once`, only the transaction would find this out, after the record has counted as dead.
+                if not await self._engine.topics.may_write(name):
+                    raise self._get_brokers().make_permission_error(Permission.WRITE_TOPIC, name)
+                self._writable_names.add(name)
         return name
 
     async def _create_dead_letter_topic(self, name: str, subscription: Subscriber) -> None:
-        """Create a group's own dead-letter topic, for the records of all its topics, and check that it can be used."""
+        """Create a group's own dead-letter topic, for the records of all its topics. Raises KafkaError."""
         topics = self._engine.topics
         declared = subscription.topic
         source = await topics.ensure(declared.name, declared.new_partitions, declared.configs)
@@ -137,12 +144,10 @@ class AppTopics:
             if error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED:  # it names only the first of several permissions
                 raise self._explain_missing_permissions(name) from None
             raise
-        if not await topics.may_write(name):  # with `exactly_once`, only the transaction would find that out
-            raise self._explain_missing_permissions(name)
 
     def _explain_missing_permissions(self, name: str) -> KafkaError:
         """Return the error for a login that may not create or write to a topic, with one command that grants both."""
-        principal = cast("RemoteEngine", self._engine).brokers.principal  # only the Kafka port checks permissions
+        principal = self._get_brokers().principal
         options = ["-o", "create", "-o", "write", "--topic", name]
         command = format_command("acl add", principal.removeprefix("User:"), options=options)
         return KafkaError(
@@ -150,6 +155,10 @@ class AppTopics:
             f"{principal} needs the permissions Create Topic and Write Topic. Unless an ACL denies them, an"
             f" administrator can add them: {command}",
         )
+
+    def _get_brokers(self) -> Brokers:
+        """Return the connections to the Kafka port. Call it after a missing permission, which only that port has."""
+        return cast("RemoteEngine", self._engine).brokers
 
     async def create_again(self, name: str) -> None:
         """Create a topic of this app that was deleted, as declared. Errors are ignored."""

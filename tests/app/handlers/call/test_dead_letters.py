@@ -174,3 +174,31 @@ async def test_a_crash_loop_buries_a_record_only_if_the_program_asks_for_that(
     else:
         assert attempts == [1] * 8
         assert await connection.engine.topics.find("g.dlq") is None
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_a_batch_goes_on_without_the_keys_whose_dead_letters_are_refused(
+    connection: Connection, exactly_once: bool
+) -> None:
+    topics = connection.engine.topics
+    await topics.create("g.dlq", 1, TOO_SMALL)
+    app = RedBroker(connection)
+    handled = []
+    failed_batches = []
+
+    @app.topic("work", value=int, partitions=1).subscribe(group="g", batch=10, retry=TWICE, exactly_once=exactly_once)
+    async def handle(numbers: list[int]) -> None:
+        if -1 in numbers:
+            failed_batches.append(numbers)
+            raise ValueError("no tax")
+        handled.extend(numbers)
+
+    async with app, Producer(connection) as producer:
+        records = [(b"kim", b"-1"), (b"eve", b"tea"), (b"kim", b"1"), (b"eve", b"2"), (b"ann", b"3")]
+        await asyncio.gather(*(producer.send("work", value, key=key) for key, value in records))
+        await asyncio.sleep(10)
+        assert handled == [3]
+        await topics.configure("g.dlq", LARGE_ENOUGH)
+        await until(lambda: len(handled) == 3, timeout_s=70)
+    assert failed_batches.count([-1]) <= 2
+    assert sorted(record.value for record in await read_all(connection, "g.dlq")) == [b"-1", b"tea"]
