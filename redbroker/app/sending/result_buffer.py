@@ -395,11 +395,15 @@ class ResultBuffer:
     def _list_finished(
         self, offsets: Mapping[TopicPartition, OffsetAndMetadata], done_after_offset: Mapping[TopicPartition, IsDone]
     ) -> list[Finished]:
-        """Return the results of the records before these offsets, or listed as done in their metadata, in order."""
+        """Return the results of the records before these offsets, or listed as done in their metadata.
+
+        They are in the order of their calls. That of their offsets would mix up a key: a batch is filed under its last
+        record, and after failures, the next batch can end before that.
+        """
         finished: list[Finished] = []
         for partition, commit in offsets.items():
             is_done = done_after_offset[partition]
-            for offset, results in sorted(self._results.get(partition, {}).items()):
+            for offset, results in self._results.get(partition, {}).items():
                 if offset < commit.offset or is_done(offset, results.record_key):
                     finished.append((partition, offset, results))
         return finished
