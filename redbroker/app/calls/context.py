@@ -51,8 +51,10 @@ class SendingContext:
         `topic` is a topic of this app, or a name. With a topic, type checkers report a wrong key or value.
 
         Key and value have the types that the app declares for the topic; for other topics they are bytes, strings or
-        JSON. If the process dies before the handler returns, the next attempt sends the record again. With `delay` or
-        `at`, it is appended to its partition at that time, as in a topic's `send`.
+        JSON. With `delay` or `at`, it is appended to its partition at that time, as in a topic's `send`.
+
+        If an earlier attempt has stored an equal record, a retry only returns its position. After a restart, the next
+        attempt sends it again.
 
         With `exactly_once`, the record is stored later, together with the offset of the handled one, or not at all. The
         returned offset is -1. With `inbox`, the same holds for the handler's database transaction. With `exactly_once`,

@@ -46,6 +46,7 @@ from redbroker.client.errors import to_ordinary_exception
 
 if TYPE_CHECKING:
     from redbroker.app.sending.result_buffer import Results
+    from redbroker.app.sending.stored_send import NotedSends
 
 
 Parameter = inspect.Parameter
@@ -169,14 +170,17 @@ class Handler:
         """
         return self.is_async or task in self._awaiting_tasks
 
-    async def run(self, value: Any, context: Any, results: Results | None = None) -> Any:
+    async def run(
+        self, value: Any, context: Any, results: Results | None = None, sends: NotedSends | None = None
+    ) -> Any:
         """Call the function, wait until all that it has sent is stored or is in `results`, and return its result.
 
-        `results` is the buffer of a handler with `exactly_once`. Raises the function's `Exception`, or TimeoutError
-        after `timeout_s`. KeyboardInterrupt and a cancellation by the app pass unchanged. Any other `BaseException`,
-        such as that of `sys.exit()`, becomes a RuntimeError.
+        `results` is the buffer of a handler with `exactly_once`. `sends` has those of earlier attempts.
+
+        Raises the function's `Exception`, or TimeoutError after `timeout_s`. KeyboardInterrupt and a cancellation by
+        the app pass unchanged. Any other `BaseException`, such as that of `sys.exit()`, becomes a RuntimeError.
         """
-        call = HandlerCall(results, self._counts, context, self._storage_url, self.may_run_again)
+        call = HandlerCall(results, self._counts, context, self._storage_url, self.may_run_again, sends)
         token = CURRENT_CALL.set(call)
         try:
             if self._is_bare:  # a shortcut: there is no time limit, and no hook runs in the event loop

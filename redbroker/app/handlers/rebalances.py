@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from redbroker.app.calls.chain import Counts
 from redbroker.app.handlers.call.requested_records import RequestedRecords
+from redbroker.app.handlers.call.send_memory import SendMemory
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
 from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.commit.finished_retries import FinishedRetries
@@ -52,6 +53,7 @@ class Rebalances(RebalanceListener):
         executor: Executor,
         counts: Counts,
         requested_records: RequestedRecords,
+        send_memory: SendMemory,
         commits: SubscriptionCommits,
         done_notes: DoneNotes,
         reset_limits: ResetLimits,
@@ -67,6 +69,7 @@ class Rebalances(RebalanceListener):
         self._executor = executor
         self._counts = counts
         self._requested_records = requested_records
+        self._send_memory = send_memory
         self._commits = commits
         self._done_notes = done_notes
         self._reset_limits = reset_limits
@@ -130,6 +133,7 @@ class Rebalances(RebalanceListener):
             offsets = await self._reader.remove_partitions(partitions, drain_s)
         for partition in partitions:
             self._requested_records.end_giving_up_in(partition)  # forgets operators' requests to make dead letters
+        self._send_memory.forget_partitions(partitions)
         return offsets
 
     # --- at a stop -----------------------------------------------------------------------------------------------

@@ -28,6 +28,7 @@ from redbroker.app.handlers.call.processor import CallParts, Processor
 from redbroker.app.handlers.call.record_outages import RecordOutages
 from redbroker.app.handlers.call.record_processor import RecordProcessor
 from redbroker.app.handlers.call.requested_records import RequestedRecords
+from redbroker.app.handlers.call.send_memory import SendMemory
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
 from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.commit.finished_retries import FinishedRetries
@@ -155,6 +156,7 @@ class SubscriptionRunner(Runner):
             is_trial=self.executor.is_trial,
             note_failure=self._chain.note_failure,
         )
+        self.send_memory = SendMemory(subscription.topic.name, self._record_outages.choose_key)
         self._processor = self._make_processor(sender, instance)
 
         # Reading.
@@ -433,6 +435,7 @@ class SubscriptionRunner(Runner):
             buffer=self.buffer,
             outages=self._record_outages,
             requested_records=self._requested_records,
+            send_memory=self.send_memory,
             problems=self.failed_work,
             dead_letters=dead_letters,
         )
@@ -456,6 +459,7 @@ class SubscriptionRunner(Runner):
             key_guard=KeyGuard(subscription.topic.name, self.executor.list_running),
             outages=self._record_outages,
             failed_attempts=failed_attempts,
+            send_memory=self.send_memory,
             dead_letters=dead_letters,
             problems=self.failed_work,
         )
@@ -493,6 +497,7 @@ class SubscriptionRunner(Runner):
             executor=self.executor,
             counts=self.counts,
             requested_records=self._requested_records,
+            send_memory=self.send_memory,
             commits=self.commits,
             done_notes=self._done_notes,
             reset_limits=self._reset_limits,

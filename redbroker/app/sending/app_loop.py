@@ -251,6 +251,10 @@ class AppLoop:
             self._loop_thread_id = 0
             self._changed.notify_all()
 
+    def start_call[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Begin a call at once, in a task that outlasts a cancellation of the caller. `cancel_calls` ends it."""
+        return self._running_calls.keep(asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=True))
+
     def running_jobs_of(self, queues: Collection[str]) -> AbstractAsyncContextManager[None]:
         """Return the block for a wait for jobs of these queues. `with app.test()` would not run them otherwise."""
         return nullcontext() if self.blocking_test is None else self.blocking_test._resume_queues(queues)

@@ -23,6 +23,7 @@ from redbroker.client.config import warn_once
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.app.sending.result_buffer import Results
+    from redbroker.app.sending.stored_send import NotedSends
     from redbroker.app.sending.time_limit import TimeLimit
     from redbroker.base.durations import StartTime
     from redbroker.client.types import Sent
@@ -88,6 +89,7 @@ class HandlerCall:
         "has_pool_work",
         "limit",
         "may_run_again",
+        "noted_sends",
         "on_send",
         "outbox_sends",
         "results",
@@ -103,7 +105,9 @@ class HandlerCall:
         context: Any = None,
         storage_url: str | None = None,
         may_run_again: bool = False,
+        noted_sends: NotedSends | None = None,
     ) -> None:
+        self.noted_sends = noted_sends  # lets a retry of a handler skip what is stored. A job has none
         self.may_run_again = may_run_again  # without using an attempt, if a refused send makes it fail
         self.storage_url = storage_url  # where its record or job comes from
         self.results = results

@@ -1,17 +1,19 @@
 """Sends the records of an app. Topics, queues, jobs and contexts keep this object, while its instances come and go."""
 
 import contextlib
+import itertools
 import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
 from redbroker.app.sending.forwarded_ids import HEADER, warn_of_forwarded_id
 from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends, can_give_up_send
+from redbroker.app.sending.stored_send import StoredSend
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.durations import Duration, StartTime, parse_event_start
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -19,6 +21,7 @@ from redbroker.base.folded_log import Reminders
 from redbroker.base.troubles import Troubles
 from redbroker.client.clock import Clock
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
+from redbroker.client.producer.validation import encode_record
 
 if TYPE_CHECKING:
     from redbroker.app.calls.noted_failures import NotedFailures
@@ -36,6 +39,9 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 log = logging.getLogger(__name__)
+
+ENCODED_TYPES = (bytes, type(None))
+SENDER_NUMBERS = itertools.count()
 
 
 class RunningInstance(Protocol):
@@ -81,6 +87,7 @@ class Sender:
         add_headers: Callable[[Any], Any],
     ) -> None:
         self.app = app
+        self._number = next(SENDER_NUMBERS)  # a handler may send the same record through two apps
         self.config = config
         self.calls = calls
         self.topics = topics
@@ -196,6 +203,7 @@ class Sender:
         start: StartTime | None = None,
         on_accepted: Callable[[], bool] | None = None,
         is_of_call: bool = False,
+        compares: Literal["all", "all but partition", "nothing"] = "all",
     ) -> Sent:
         """Send a record of bytes and wait until it is stored, or add it to the transaction of the handler that runs.
 
@@ -208,10 +216,14 @@ class Sender:
         `is_of_call` says that it is sent for a handler or job. Then, and as `waits_without_limit` says, it waits for
         Redis without a time limit, apart from `refusal_limit_s`.
 
+        If an earlier attempt of the running handler has stored an equal record, this only returns its position.
+        `compares` says what must be equal for that. With "nothing", the record is always sent.
+
         If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record cannot be stored,
         and RuntimeError if the app does not run.
         """
-        is_in_handler = CURRENT_CALL.get() is not None
+        call = CURRENT_CALL.get()
+        is_in_handler = call is not None
         if is_in_handler or is_of_call:
             headers = self._add_headers(headers)
         outbox_sends = self.outbox_sends if is_in_handler else None
@@ -227,6 +239,14 @@ class Sender:
                 topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms, start=start
             )
             return await results.add(record)
+        stored = None
+        if call is not None and call.noted_sends is not None and compares != "nothing":
+            if headers or type(value) not in ENCODED_TYPES or type(key) not in ENCODED_TYPES:  # they could change
+                key, value, headers, _ = encode_record(topic, key, value, headers, encode_key=None, encode_value=None)
+            options = (topic, partition if compares == "all" else None, timestamp_ms, start)
+            stored = self.claim(options, key, value, headers or ())
+            if stored.outcome is not None and (earlier := await stored.find_position()) is not None:
+                return earlier
         if self.late_start is not None:
             await self._hold_until_started(ProducerRecord(topic, value, key, headers, partition, timestamp_ms))
         producer = await self._prepare_producer(topic, is_of_call=is_of_call)
@@ -244,13 +264,21 @@ class Sender:
                         producer._state.stop_gathering(topic)
                     return await delivery
             producer._state.stop_gathering(topic)  # this caller waits, and may be the handler that was to send more
-            return await self._produce(producer, topic, value, key, headers, partition, timestamp, start)
+            return await self._produce(producer, topic, value, key, headers, partition, timestamp, start, stored)
         except DeliveryError as error:
             if error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION or self.engine.topics.get(topic) is not None:
                 raise
         # The send has failed because the topic was deleted. Create it again, and send once more.
         producer = await self._prepare_producer(topic, is_of_call=is_of_call)
-        return await self._produce(producer, topic, value, key, headers, partition, timestamp, start)
+        return await self._produce(producer, topic, value, key, headers, partition, timestamp, start, stored)
+
+    def claim(
+        self, options: tuple[Any, ...], key: bytes | None, value: bytes | None, headers: EncodedHeaders
+    ) -> StoredSend:
+        """Note a send of the running handler, which must have `noted_sends`: see `CallSends.claim`."""
+        call = CURRENT_CALL.get()
+        assert call is not None and call.noted_sends is not None
+        return call.noted_sends.claim((self._number, options), key, value, headers, is_late=call.has_ended)
 
     def stop_gathering(self, topic: str | None) -> None:
         """Send the results that are held back for a topic, because no record follows them after all."""
@@ -267,15 +295,32 @@ class Sender:
         partition: int | None,
         timestamp_ms: int | None,
         start: StartTime | None,
+        stored: StoredSend | None,
     ) -> Awaitable[Sent]:
-        """Return the send of a record, which ends early if `refusal_limit_s` applies."""
+        """Return the send of a record, which notes its outcome in `stored`."""
+        if stored is None and start is None and self.refusal_limit_s == math.inf:  # a shortcut
+            return producer.send(topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp_ms)
+        record = ProducerRecord(topic, value, key, headers, partition, timestamp_ms)
+        return self._deliver(producer, record, start, stored or StoredSend())
+
+    async def _deliver(
+        self, producer: Producer, record: ProducerRecord, start: StartTime | None, stored: StoredSend
+    ) -> Sent:
+        """Send a record or a delayed event, and wait until it is stored or `refusal_limit_s` ends the wait."""
         # A handler or job has a producer without time limits. But the user's limit holds while Redis refuses a send.
-        if self.refusal_limit_s != math.inf and self.calls.has_no_limit():
-            record = ProducerRecord(topic, value, key, headers, partition, timestamp_ms)
-            return producer._send_unless_refused(record, self.config.delivery_timeout_ms, can_give_up_send, start)
-        if start is not None:  # a delayed event
-            return producer._send_later(ProducerRecord(topic, value, key, headers, partition), start)
-        return producer.send(topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp_ms)
+        has_limit = self.refusal_limit_s != math.inf and self.calls.has_no_limit()
+        delivery = await producer._queue(record, start)
+        stored.outcome = delivery  # from now on, it is stored also if this task is cancelled
+        try:
+            if has_limit:
+                sent = await producer._wait_unless_refused(delivery, self.config.delivery_timeout_ms, can_give_up_send)
+            else:
+                sent = await delivery
+        except DeliveryError:
+            stored.outcome = None
+            raise
+        stored.outcome = sent
+        return sent
 
     def _choose_timestamp(self, timestamp_ms: int | None, start: StartTime | None) -> int | None:
         """Return the timestamp of a record, or None if the producer sets it, as for each delayed event."""

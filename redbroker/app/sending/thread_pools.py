@@ -24,7 +24,7 @@ OWN_PREFIX = "redbroker_"
 @functools.cache
 def wrap_thread_pools() -> None:
     """Patch `ThreadPoolExecutor.submit`, once per process. Outside of handlers and jobs, it works as before."""
-    submit = ThreadPoolExecutor.submit
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @functools.wraps(submit)
     def submit_in_call(pool: ThreadPoolExecutor, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:

@@ -477,15 +477,25 @@ class Producer:
         finally:
             self._blocked_sends -= 1
 
-    async def _send_unless_refused(
-        self, record: ProducerRecord, limit_ms: int, can_give_up: Callable[[], bool], start: StartTime | None = None
-    ) -> Sent:
-        """Send a record, and wait until it is stored. After `limit_ms`, give up if the server refuses writes.
+    async def _queue(self, record: ProducerRecord, start: StartTime | None) -> Delivery:
+        """Accept a record or a delayed event as `send` does, and return its `Delivery` without waiting for it."""
+        partition = record.partition
+        may_be_new_partition = (
+            partition is not None and not self._closed and self._topics.lacks_partition(record.topic, partition)
+        )
+        if not self._blocked_sends and not may_be_new_partition:
+            try:
+                return self._accept(record, start)
+            except BufferFullError:
+                pass
+        return await self._send_when_free(record, start)
+
+    async def _wait_unless_refused(self, delivery: Delivery, limit_ms: int, can_give_up: Callable[[], bool]) -> Sent:
+        """Wait until a record is stored. After `limit_ms`, give up if the server refuses writes.
 
         A full server does that, for example. The record fails only once it is certainly not stored, and only while
         `can_give_up` returns True. The `DeliveryError` has a `NotStoredError` as its cause.
         """
-        delivery = await self._send_when_free(record, start)
         wait_s = limit_ms / 1000
         while True:
             with contextlib.suppress(TimeoutError):

@@ -180,6 +180,7 @@ class TransactionalHandler:
         assert outer_call is not None
         call = HandlerCall(storage_url=outer_call.storage_url, may_run_again=outer_call.may_run_again)
         call.limit = outer_call.limit
+        call.noted_sends = outer_call.noted_sends  # another app sends directly
         call.outbox_sends = sends
         call_token = CURRENT_CALL.set(call)
         blocking_token = AROUND_BLOCKING_CALL.set(sends.around_blocking_call)

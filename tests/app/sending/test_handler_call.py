@@ -104,6 +104,17 @@ async def test_each_way_of_sending_joins_the_transaction(plain: bool, way: str) 
         assert len(t.failures) == 1
 
 
+@pytest.mark.parametrize(("plain", "way"), [*((False, each) for each in ASYNC), *((True, each) for each in PLAIN)])
+async def test_each_way_of_sending_is_stored_once_without_a_transaction(plain: bool, way: str) -> None:
+    handle: Any = (PLAIN if plain else ASYNC)[way]
+    async with service(handle, plain=plain, exactly_once=False).test() as t:
+        await t.send("orders", "tea")
+        assert await t.sent("invoices") == ([] if "not awaited" in way else ["invoice"])
+        await t.advance(10)
+        assert await t.sent("invoices") == ["invoice"]
+        assert len(t.failures) == 1
+
+
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_send_from_the_default_executor_joins_the_transaction(valkey: Server, run: Any) -> None:
     app = RedBroker(valkey.url)
@@ -128,16 +139,6 @@ def test_a_send_from_the_default_executor_joins_the_transaction(valkey: Server, 
 
     run(main())
     assert received == ["attempt 2"]
-
-
-@pytest.mark.parametrize("way", PLAIN)
-async def test_a_plain_function_loses_nothing_that_it_sends(way: str) -> None:
-    async with service(PLAIN[way], plain=True, exactly_once=False).test() as t:
-        await t.send("orders", "tea")
-        await t.advance(10)
-        sent = await t.sent("invoices")
-        assert sent == ["invoice"] * (1 if "not awaited" in way else 2)  # the first attempt fails before it would send
-        assert t.failures
 
 
 async def test_an_error_of_a_send_that_was_not_awaited_fails_the_handler() -> None:

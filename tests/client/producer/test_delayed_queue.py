@@ -207,8 +207,9 @@ async def test_an_event_that_a_full_redis_refuses_can_be_given_up(valkey: Server
         with configured(valkey, "maxmemory", "1"):
             waiting = asyncio.create_task(producer.send(shop.topic, b"waits", delay="1ms"))
             record = ProducerRecord(shop.topic, b"given up")
+            delivery = await producer._queue(record, StartTime(delay_ms=1))
             with pytest.raises(DeliveryError) as failure:
-                await producer._send_unless_refused(record, 50, lambda: True, StartTime(delay_ms=1))
+                await producer._wait_unless_refused(delivery, 50, lambda: True)
         await waiting
     assert isinstance(failure.value.__cause__, NotStoredError)
     assert await shop.read_until_now() == [b"before", b"waits"]

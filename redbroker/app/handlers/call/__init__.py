@@ -10,6 +10,7 @@ dead_letters.py       stores dead letters; a record waits while its dead letter 
 requested_records.py  the records that an operator has asked to try now or to give up
 batch_parts.py        the records that a call of a batch handler leaves to do, and their halves
 batch_results.py      what a batch handler sends with `exactly_once`
+send_memory.py        what failed attempts have stored, so that the next one does not send it again
 result_sender.py      sends what a handler returns to the topic `to`
 record_outages.py     which failure is an outage, and which records wait for its end
 """

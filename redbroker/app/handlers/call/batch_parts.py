@@ -32,6 +32,11 @@ class LeftRecords:
         self._blocked_keys: dict[Key, int] = {}  # each with the offset of its failed record
         self._parts: list[Sequence[ConsumerRecord]] = []
 
+    @property
+    def offsets(self) -> set[int]:
+        """The offsets of all records that are left."""
+        return {record.offset for record in self._records}
+
     def has_earlier(self, record: ConsumerRecord) -> bool:
         """Return whether an earlier record of the same key is left."""
         return self._first_offsets.get(self._choose_key(record), record.offset) < record.offset

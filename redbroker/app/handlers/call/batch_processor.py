@@ -25,6 +25,7 @@ from redbroker.app.handlers.call.batch_parts import LeftRecords
 from redbroker.app.handlers.call.batch_results import BatchResults
 from redbroker.app.handlers.call.failed_attempts import FailedRecord
 from redbroker.app.handlers.call.processor import CallParts, Processor
+from redbroker.app.handlers.call.send_memory import CallSends
 from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.partition_work import Failure, NotDone
 from redbroker.base.errors import KafkaError
@@ -107,6 +108,8 @@ class BatchProcessor(Processor):
                 await self._chain.run_attempt(self._deliver_counted, first, first)
             else:
                 await self._chain.run_attempt(self._deliver, first, first)
+            if self._send_memory.size:  # also those that are done without a call
+                self._send_memory.forget(records)
         finally:
             if self._buffer is not None:
                 self._buffer.finished.set()  # wakes the task that commits
@@ -133,10 +136,12 @@ class BatchProcessor(Processor):
         left = LeftRecords(self._choose_key)
         batch = await self._decode_all(records, span, left)
         if batch:
-            call = await self._call_handler(batch)
+            sends = self._send_memory.begin([stored for stored, _ in batch])
+            call = await self._call_handler(batch, sends)
             await self._plan_repetition(call, left)
             succeeded = await self._settle_records(call, left)
             self._keep_successes(call, succeeded, left)
+            sends.end_batch(left.offsets)
             if error := call.error or next((record.error for record in call.records if record.error), None):
                 record_error(span, error)
         left.raise_if_any()
@@ -158,7 +163,7 @@ class BatchProcessor(Processor):
                 batch.append((record, decoded))
         return batch
 
-    async def _call_handler(self, batch: list[Decoded]) -> EndedCall:
+    async def _call_handler(self, batch: list[Decoded], sends: CallSends) -> EndedCall:
         """Call the handler once, and catch its exception."""
         group = self._subscription.group
         records = begin_records(batch, self._subscription.topic.name, group)
@@ -173,7 +178,7 @@ class BatchProcessor(Processor):
         earlier_inbox_skips = self._counts.inbox_skipped
         try:
             with fork_scope():  # what the handler tells Sentry about one record must not stick to the others
-                returned = self._match_results(records, await self._handler.run(values, context, results))
+                returned = self._match_results(records, await self._handler.run(values, context, results, sends))
             if results is not None:
                 results.close()
                 await self._dry_run_shared_sends(results, records)
@@ -184,6 +189,8 @@ class BatchProcessor(Processor):
             end_records(records)
             if results is not None:
                 results.close()
+        if batch_error is not None or any(record.error is not None for record in records):
+            sends.remember()  # before a record leaves for a retry topic
         # An inbox skips duplicates. A call that has skipped work does not show that an outage is over.
         shows_success = batch_error is None and self._counts.inbox_skipped == earlier_inbox_skips
         return EndedCall(records, results, returned, batch_error, began, shows_success)

@@ -20,6 +20,7 @@ from redbroker.app.handlers.call.handler_functions import HandlerFunctions
 from redbroker.app.handlers.call.record_outages import RecordOutages
 from redbroker.app.handlers.call.requested_records import RequestedRecords
 from redbroker.app.handlers.call.retry_log import RetryLog
+from redbroker.app.handlers.call.send_memory import SendMemory
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
@@ -64,6 +65,7 @@ class FailedAttempts:
         buffer: ResultBuffer | None,
         outages: RecordOutages,
         requested_records: RequestedRecords,
+        send_memory: SendMemory,
         problems: Failures,
         dead_letters: DeadLetters,
     ) -> None:
@@ -75,6 +77,7 @@ class FailedAttempts:
         self._buffer = buffer
         self._outages = outages
         self._requested_records = requested_records
+        self._send_memory = send_memory
         self._problems = problems
         self._dead_letters = dead_letters
         self._retry_log = RetryLog(subscription, chain.failure_log)
@@ -156,7 +159,8 @@ class FailedAttempts:
         name = self.format_origin(record)
         sender = self._sender if self._buffer is None else CopySender(self._buffer, record)
         try:
-            await send_copy(sender, topic, record, headers, name)
+            with self._send_memory.hand_over(record, headers, self._sender.clock.now_ms()):
+                await send_copy(sender, topic, record, headers, name)
         except KafkaError as refusal:
             explanation = f"The retry cannot be stored in {topic}: {refusal.message}"
             waiting = self._describe_wait(failed)

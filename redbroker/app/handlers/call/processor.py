@@ -19,6 +19,7 @@ from redbroker.app.handlers.call.decoder import RecordDecoder
 from redbroker.app.handlers.call.failed_attempts import FailedAttempts
 from redbroker.app.handlers.call.handler_functions import HandlerFunctions
 from redbroker.app.handlers.call.record_outages import RecordOutages
+from redbroker.app.handlers.call.send_memory import SendMemory
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
 from redbroker.app.handlers.order.key_guard import KeyGuard
 from redbroker.app.handlers.order.partition_work import raise_if_waiting
@@ -57,6 +58,7 @@ class CallParts:
     key_guard: KeyGuard
     outages: RecordOutages
     failed_attempts: FailedAttempts
+    send_memory: SendMemory
     dead_letters: DeadLetters
     problems: Failures
     """Counts successes and failures for the list of problems."""
@@ -79,6 +81,7 @@ class Processor(ABC):
         self._outages = parts.outages
         self._failed_attempts = parts.failed_attempts
         self._dead_letters = parts.dead_letters
+        self._send_memory = parts.send_memory
         self._problems = parts.problems
 
     @abstractmethod

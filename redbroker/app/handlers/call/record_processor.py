@@ -53,6 +53,8 @@ class RecordProcessor(Processor):
         deliver = self._deliver_counted if is_counted else self._deliver
         try:
             await self._chain.run_attempt(deliver, record, record)
+            if self._send_memory.size:
+                self._send_memory.forget(records)
         finally:
             if self._buffer is not None:
                 self._buffer.finished.set()  # wakes the task that commits
@@ -80,9 +82,11 @@ class RecordProcessor(Processor):
         # Call the handler.
         call = self._outages.begin_call(handler)
         earlier_inbox_skips = self._counts.inbox_skipped
+        sends = self._send_memory.begin((record,))
         try:
-            result = await handler.run(decoded.value, context, results)
+            result = await handler.run(decoded.value, context, results, sends)
         except Exception as error:
+            sends.remember()
             await self._fail_call(FailedRecord(record, context.attempt, error), handler, call, span)
             return
         if result is SKIPPED:  # the option `inbox` has found it to be a duplicate, and has counted it
@@ -109,6 +113,7 @@ class RecordProcessor(Processor):
                 if self._buffer.needs_dry_run(record):
                     await self._buffer.dry_run(results)
         except Exception as error:
+            sends.remember()
             self._discard_results(record)
             await self._use_attempt(FailedRecord(record, context.attempt, error), handler, span)
             return

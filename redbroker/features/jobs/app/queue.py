@@ -17,7 +17,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, overload
 
 from redbroker.app.sending.handler_call import CURRENT_CALL, runs_in_app_loop
 from redbroker.base.backoff import Backoff
@@ -43,6 +43,7 @@ from redbroker.features.jobs.app.job import OnFailure
 from redbroker.features.jobs.app.job_results import find_result_type
 from redbroker.features.jobs.app.limits.job_keys import build_missing_key_error
 from redbroker.features.jobs.app.plain import build_unsupported_error, prepare_kafka_group
+from redbroker.features.jobs.app.repeated_jobs import note_use, send_unless_stored
 from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE, log_schedule
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.jobs.app.signature import UnknownCall
@@ -397,9 +398,10 @@ class Queue[V = bytes]:
             await self._waiting_jobs.schedule(record, every, tz, unique, skip_if_busy)
             return SentJob(unique)
         if options.start.is_later or unique or result or options.expiry or self.sender.results:
-            return await self._send_with_id(value, options, unique_until)
+            send = functools.partial(self._send_with_id, value, options, unique_until)
+            return await send_unless_stored(self.sender, self.name, value, options, unique_until, send)
         headers = join_headers(options, []) if has_limits else options.headers
-        sent = await self._append_job(options.topic, value, options.key, headers)
+        sent = await self._append_job(options.topic, value, options.key, headers, may_skip=True)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
 
     async def _send_with_id(self, value: V, options: CheckedOptions, unique_until: UniqueUntil) -> SentJob:
@@ -638,6 +640,7 @@ class Queue[V = bytes]:
         cancelled. Raises KafkaError if the call fails, and RuntimeError if the topic of the queue was deleted.
         """
         await self.sender.wait_for_start()
+        note_use(self.name, unique)
         return await self._waiting_jobs.cancel(unique)
 
     @property
@@ -831,10 +834,17 @@ class Queue[V = bytes]:
         topics = map(self.sender.engine.topics.get, self.options.topics)
         return [None if topic is None else topic.id for topic in topics]
 
-    def _append_job(self, topic: str, value: V, key: bytes | None, headers: Any) -> Awaitable[Sent]:
-        """Append a job that can start now to its topic, with the app's producer."""
+    def _append_job(
+        self, topic: str, value: V, key: bytes | None, headers: Any, *, may_skip: bool = False
+    ) -> Awaitable[Sent]:
+        """Append a job that can start now to its topic, with the app's producer.
+
+        With `may_skip`, a handler's retry does not append it again. That is of no use if its headers have a new id.
+        """
         key_bytes, value_bytes = self.sender.to_bytes(topic, key, value)
-        return self.sender.store(topic, value_bytes, key_bytes, headers, self._choose_partition(topic, key))
+        partition = self._choose_partition(topic, key)
+        compares: Literal["all but partition", "nothing"] = "all but partition" if may_skip else "nothing"
+        return self.sender.store(topic, value_bytes, key_bytes, headers, partition, compares=compares)
 
     def _choose_partition(self, topic_name: str, key: bytes | None) -> int | None:
         """Choose the partition for a job without a key, by round robin. Otherwise return None: the producer chooses.

@@ -20,6 +20,7 @@ from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.app.awaited_job import AwaitedJob, Gone
 from redbroker.features.jobs.app.duplicates import parse_first_id
 from redbroker.features.jobs.app.job_results import JobError, decode_result, has_succeeded
+from redbroker.features.jobs.app.repeated_jobs import note_use
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, report_poll, report_result_wait
 from redbroker.features.jobs.app.stores import get_queue_store
 from redbroker.features.jobs.app.testing import note_error_seen
@@ -166,6 +167,7 @@ class SentJob[R = Any]:
         RuntimeError if it was sent without `result=`, or by the current handler with `exactly_once` or `inbox`.
         """
         sender = self._get_sender()
+        note_use(self.id)
         timeout_s = parse_wait_s("timeout_s", timeout_s)
         buffer = sender.results
         if buffer is not None and self.id in buffer.job_ids:
@@ -198,6 +200,7 @@ class SentJob[R = Any]:
         sent without `result=`.
         """
         sender = self._get_sender()
+        note_use(self.id)
         if not self._has_valid_id:
             return None
         await sender.wait_for_start(REQUEST_TIMEOUT_S)
@@ -220,6 +223,7 @@ class SentJob[R = Any]:
         """
         sender = self._get_sender()
         self._check_committed("cancel it")
+        note_use(self.id)
         buffer = sender.results
         if buffer is not None and self.id in buffer.job_ids:
             log.warning(
@@ -407,6 +411,14 @@ class SentJob[R = Any]:
         if not status.has_ended:
             report_poll(status.queue, status.id)
         return status
+
+    async def _can_give_result(self) -> bool:
+        """Return whether the job still has its result, or can get one. Raises KafkaError."""
+        job = await self._load()
+        if job is None or job.state.cancel:
+            return False
+        status = await self._find_status(job)
+        return status.state == "succeeded" or not status.has_ended
 
     async def _find_status(self, job: LoadedJob) -> JobStatus:
         """Return the status for the loaded state. A job that has left its queue without a result has ended."""
