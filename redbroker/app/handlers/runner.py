@@ -398,7 +398,7 @@ class SubscriptionRunner(Runner):
             in_flight_max=max(IN_FLIGHT, 2 * parallel * batch_size),
             batch=batch_size,
             batch_wait_ms=subscription.batch_wait_ms or 0,
-            keeps_order=bool(subscription.retry.keep_order),
+            key_waits_for_result=subscription.key_waits_for_result,
         )
         return Executor(
             self._handle,
@@ -467,7 +467,7 @@ class SubscriptionRunner(Runner):
             return BatchProcessor(parts, note_call=self.executor.note_batch_call)
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
         is_idempotent = instance.producer.config.enable_idempotence
-        return RecordProcessor(parts, start_next_handler=self.executor.release if is_idempotent else None)
+        return RecordProcessor(parts, self.executor, may_run_ahead=is_idempotent)
 
     def _make_reader(self, clock: Clock) -> RecordReader:
         """Return the part that polls records, and gives them to the executor."""

@@ -302,6 +302,14 @@ class Subscription:
         return self.options["undecodable"] or default
 
     @property
+    def key_waits_for_result(self) -> bool:
+        """Whether the next record of a key starts only when the result for `to` of the one before it is stored.
+
+        That costs a round trip for each record of a busy key, so the program must have written `keep_order=True`.
+        """
+        return bool(self.retry.keep_order) and self._has_written_keep_order
+
+    @property
     def orders_keyless(self) -> bool:
         """Whether records without a key wait behind a failed one without a key.
 

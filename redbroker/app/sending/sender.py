@@ -1,6 +1,5 @@
 """Sends the records of an app. Topics, queues, jobs and contexts keep this object, while its instances come and go."""
 
-import contextlib
 import itertools
 import logging
 import math
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
 from redbroker.app.sending.forwarded_ids import HEADER, warn_of_forwarded_id
 from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends, can_give_up_send
+from redbroker.app.sending.queued_result import QueuedResult
 from redbroker.app.sending.stored_send import StoredSend
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.durations import Duration, StartTime, parse_event_start
@@ -177,7 +177,6 @@ class Sender:
         headers: Any = (),
         delay: Duration | None = None,
         at: datetime | None = None,
-        on_accepted: Callable[[], bool] | None = None,
     ) -> Sent:
         """Encode a record of a handler with the types of its topic, and `store` it.
 
@@ -187,9 +186,7 @@ class Sender:
         if topic in self.schemas:
             await self.schemas.register(topic, without_time_limit=True)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
-        return await self.store(
-            topic, value_bytes, key_bytes, headers, start=start, on_accepted=on_accepted, is_of_call=True
-        )
+        return await self.store(topic, value_bytes, key_bytes, headers, start=start, is_of_call=True)
 
     async def store(
         self,
@@ -201,17 +198,12 @@ class Sender:
         timestamp_ms: int | None = None,
         *,
         start: StartTime | None = None,
-        on_accepted: Callable[[], bool] | None = None,
         is_of_call: bool = False,
         compares: Literal["all", "all but partition", "nothing"] = "all",
     ) -> Sent:
         """Send a record of bytes and wait until it is stored, or add it to the transaction of the handler that runs.
 
-        With a `start`, it is a delayed event, which has neither `timestamp_ms` nor `on_accepted`.
-
-        `on_accepted` is called as soon as the record is in the producer's buffer, where later records cannot overtake
-        it. It returns whether another record is about to follow. It is not called if the record first has to wait for
-        space or for its topic, or joins a transaction.
+        With a `start`, it is a delayed event, which has no `timestamp_ms`.
 
         `is_of_call` says that it is sent for a handler or job. Then, and as `waits_without_limit` says, it waits for
         Redis without a time limit, apart from `refusal_limit_s`.
@@ -252,17 +244,6 @@ class Sender:
         producer = await self._prepare_producer(topic, is_of_call=is_of_call)
         timestamp = self._choose_timestamp(timestamp_ms, start)
         try:
-            if on_accepted is not None and self.engine.topics.get(topic) is not None:
-                with contextlib.suppress(BufferFullError):
-                    delivery = producer.send_nowait(
-                        topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp
-                    )
-                    expects_more = on_accepted()
-                    if expects_more:  # keep the batch open: sending one costs more CPU time than a handler
-                        producer._state.gather(topic)
-                    else:
-                        producer._state.stop_gathering(topic)
-                    return await delivery
             producer._state.stop_gathering(topic)  # this caller waits, and may be the handler that was to send more
             return await self._produce(producer, topic, value, key, headers, partition, timestamp, start, stored)
         except DeliveryError as error:
@@ -279,6 +260,39 @@ class Sender:
         call = CURRENT_CALL.get()
         assert call is not None and call.noted_sends is not None
         return call.noted_sends.claim((self._number, options), key, value, headers, is_late=call.has_ended)
+
+    async def queue_result(self, topic: str, value: Any, key: Any, after: QueuedResult | None) -> QueuedResult | None:
+        """Give the producer what a handler has returned, without waiting until it is stored. Raises as `send` does.
+
+        With `after`, it goes to the partition of that result, and is stored only if that one is. Return None, and send
+        nothing, if that one has failed, or if the result would have to wait for space or for its topic.
+        """
+        if topic in self.schemas:
+            await self.schemas.register(topic, without_time_limit=True)
+        instance = self.instance
+        if instance is None or self.late_start is not None or instance.connection.engine.topics.get(topic) is None:
+            return None
+        partition = None
+        if after is not None:
+            if after.delivery._has_failed():
+                return None
+            partition = after.delivery[0].partition
+        key_bytes, value_bytes = self.to_bytes(topic, key, value)
+        producer = instance.call_producer
+        try:
+            delivery = producer.send_nowait(
+                topic,
+                value_bytes,
+                key=key_bytes,
+                headers=self._add_headers(()),
+                partition=partition,
+                timestamp_ms=self.clock.timestamp_ms(),
+            )
+        except BufferFullError:
+            return None
+        if after is not None:
+            producer._state.predecessors[delivery] = after.delivery
+        return QueuedResult(delivery, producer._state)
 
     def stop_gathering(self, topic: str | None) -> None:
         """Send the results that are held back for a topic, because no record follows them after all."""

@@ -99,6 +99,12 @@ class Delivery(tuple["BatchResult", int], FutureMixin):
             raise asyncio.InvalidStateError("The record is neither stored nor has it failed.")
         return result.make_error(index)
 
+    def _has_failed(self) -> bool:
+        """Return whether the record has failed. After a split of its batch, that is known before it is `done`."""
+        result, index = self
+        own_result, _ = result.locate(index)
+        return own_result.failed
+
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
         """Call `fn(delivery)` in the next iteration of the event loop after the delivery is done."""
         result, index = self

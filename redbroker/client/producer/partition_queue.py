@@ -19,6 +19,7 @@
   wait.
 * A broker rejects a whole batch that is too large, or has one invalid record. Such a batch is halved, and the halves
   are sent with the same sequences (KIP-126). So a record fails only if it is rejected alone.
+* A record with a predecessor fails if that one does. Until then, the gap in the sequences keeps it out of the log.
 * The log may lack the batch before the oldest incomplete one: it has failed here, or a failover lost it. Then the log
   has none of the incomplete batches either. They get new sequences from 0 in the next epoch. The epoch also fences a
   late copy of an old batch.
@@ -138,6 +139,8 @@ class ProducerState:
         self.idempotent = config.enable_idempotence and config.acks != 0
         self.partitioner = None if isinstance(config.partitioner, str) else config.partitioner  # None: murmur2
         self.incomplete: dict[Batch, PartitionQueue] = {}
+        self.predecessors: dict[Delivery, Delivery] = {}
+        """For records that must not be stored without an earlier one of their partition: that one. Oldest first."""
         self.sent: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
         self.windows: WeakValueDictionary[tuple[str, object], Window] = WeakValueDictionary()
@@ -635,6 +638,7 @@ class PartitionQueue:
 
     def _resume(self) -> None:
         """Clear the failure, begin a new epoch if the sequences must restart, and send the batches that are due."""
+        self._withdraw_successors()
         if self._restart_sequence:
             self._begin_epoch()
         self._failure = None
@@ -699,13 +703,7 @@ class PartitionQueue:
         refusal = self._last_error
         if refusal is None or refusal.code not in REFUSALS or self._in_flight or batch.may_be_stored:
             return
-        if batch is self.open:
-            self._close(batch)
-        result, index = delivery
-        while len(batch) > 1:
-            self._split(batch, refusal)
-            own_result, _ = result.locate(index)
-            batch = next(half for half in self._queue if half.result is own_result)
+        batch = self._isolate(batch, delivery, refusal)
         self._count_failed(batch)
         self._drop(batch, _make_expiry_error(limit_ms, refusal))  # no log line, because its sender gets the error
         # After a gap in the sequences, later batches would get errors that leave in doubt whether they are stored.
@@ -714,6 +712,31 @@ class PartitionQueue:
         error = batch.result.make_error(0)
         assert error is not None
         raise error from NotStoredError(refusal.code, refusal.message)
+
+    def _withdraw_successors(self) -> None:
+        """Fail the records of this queue whose predecessors have failed. No batch is in flight."""
+        for delivery, predecessor in self._state.predecessors.items():
+            if not predecessor._has_failed():
+                continue
+            result, index = delivery
+            own_result, _ = result.locate(index)
+            batch = next((batch for batch in self._queue if batch.result is own_result), None)
+            if batch is not None:
+                error = KafkaError(ErrorCode.OPERATION_NOT_ATTEMPTED, "An earlier record of its key has failed.")
+                batch = self._isolate(batch, delivery, error)
+                self._count_failed(batch)
+                self._drop(batch, error)  # no log line, because its sender gets the error
+
+    def _isolate(self, batch: Batch, delivery: Delivery, error: KafkaError) -> Batch:
+        """Halve a batch until one of its records is alone, and return the batch of that record."""
+        if batch is self.open:
+            self._close(batch)
+        result, index = delivery
+        while len(batch) > 1:
+            self._split(batch, error)
+            own_result, _ = result.locate(index)
+            batch = next(half for half in self._queue if half.result is own_result)
+        return batch
 
     # --- completing --------------------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ from redbroker.app.handlers.call.processor import CallParts, Processor
 from redbroker.app.handlers.call.send_memory import CallSends
 from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.partition_work import Failure, NotDone
+from redbroker.app.sending.queued_result import QueuedResult
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import Reminders
 from redbroker.base.types import TopicPartition
@@ -357,43 +358,56 @@ class BatchProcessor(Processor):
         """Send what the handler has returned for these records to the topic `to`, each result with its record's key.
 
         A result that is rejected fails its record. The results of a key are sent only up to its first failed record.
-        They travel together, but each begins only when the producer has accepted the one before it.
         """
         topic = self._subscription.options["to"]
         if topic is None or not call.returned:
             return
-        failed_keys: set[Key] = set()
-        last_accepted: dict[Key, asyncio.Event] = {}
-
-        async def send(record: BatchRecord) -> None:
-            key = self._choose_key(record._stored)
-            previous = last_accepted.get(key)
-            accepted = asyncio.Event()
-            last_accepted[key] = accepted
-            if previous is not None:
-                await previous.wait()
-            if key not in failed_keys and record.error is None and record in call.returned:
-                await self._send_result(call, record, topic, accepted)
-            if record.error is not None:
-                failed_keys.add(key)
-            accepted.set()
-
         await self._confirm_session()
-        await _send_concurrently(map(send, records))
+        failed_keys: set[Key] = set()
+        for chunk in itertools.batched(records, SENDS_AT_ONCE, strict=False):
+            queued = {} if call.results is not None else await self._queue_results(call, chunk, topic, failed_keys)
+            try:
+                for record in chunk:
+                    key = self._choose_key(record._stored)
+                    if key not in failed_keys and record.error is None and record in call.returned:
+                        await self._send_result(call, record, topic, queued.pop(record, None))
+                    if record.error is not None:
+                        failed_keys.add(key)
+            finally:
+                for result in queued.values():  # they have failed with an earlier one, or this task is cancelled
+                    result.forget()
 
-    async def _send_result(self, call: EndedCall, record: BatchRecord, topic: str, accepted: asyncio.Event) -> None:
-        """Send the result of a record, or fail the record. Set `accepted` when no later send can overtake it."""
-
-        def on_accepted() -> bool:
-            accepted.set()
-            return False  # the producer need not wait for more: the other results of the batch are there already
-
-        value = call.returned.pop(record)
-        try:
-            if call.results is None:
-                await self._sender.send(topic, value, key=record.key, on_accepted=on_accepted)
+    async def _queue_results(
+        self, call: EndedCall, records: Sequence[BatchRecord], topic: str, failed_keys: set[Key]
+    ) -> dict[BatchRecord, QueuedResult]:
+        """Give the producer as many results as it takes at once, so that they travel together. Return these."""
+        queued = {}
+        newest: dict[Key, QueuedResult] = {}
+        stopped_keys = set(failed_keys)
+        for record in records:
+            key = self._choose_key(record._stored)
+            if record.error is not None:
+                stopped_keys.add(key)
+            if key in stopped_keys or record not in call.returned:
+                continue
+            result = None
+            with contextlib.suppress(Exception):  # it is raised again when the result is sent alone
+                result = await self._sender.queue_result(topic, call.returned[record], record.key, newest.get(key))
+            if result is None:
+                stopped_keys.add(key)
             else:
-                await call.results.results_of(record).send(topic, value, key=record.key)
+                queued[record] = result
+                newest[key] = result
+        self._sender.stop_gathering(topic)
+        return queued
+
+    async def _send_result(self, call: EndedCall, record: BatchRecord, topic: str, queued: QueuedResult | None) -> None:
+        """Wait until the result of a record is stored, or fail the record. Unless it is `queued`, send it first."""
+        value = call.returned.pop(record)
+        sender = self._sender if call.results is None else call.results.results_of(record)
+        try:
+            if queued is None or not await queued.wait():
+                await sender.send(topic, value, key=record.key)
         except Exception as error:
             record._fail_after_call(error)
 

@@ -3,7 +3,7 @@
 This code runs for each record. A record that succeeds passes few functions, because each call would slow it down.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable
 from typing import Any
 
 from redbroker.app.calls.context import Context
@@ -13,7 +13,9 @@ from redbroker.app.handlers.call.failed_attempts import FailedRecord
 from redbroker.app.handlers.call.processor import CallParts, Processor
 from redbroker.app.handlers.call.result_sender import PendingResult, ResultSender
 from redbroker.app.handlers.handler_inbox import SKIPPED
+from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.partition_work import NotDone
+from redbroker.app.sending.result_buffer import Results
 from redbroker.base.types import TopicPartition
 from redbroker.client.failure_headers import (
     find_earlier_attempts,
@@ -25,12 +27,14 @@ from redbroker.client.types import ConsumerRecord
 class RecordProcessor(Processor):
     """Processes the records of a subscription without `batch`.
 
-    start_next_handler  see `ResultSender`
+    may_run_ahead  whether handlers may start while earlier results are on their way: see `ResultSender`
     """
 
-    def __init__(self, parts: CallParts, *, start_next_handler: Callable[[], bool] | None) -> None:
+    def __init__(self, parts: CallParts, executor: Executor, *, may_run_ahead: bool) -> None:
         super().__init__(parts)
-        self._result_sender = ResultSender(parts.sender, self._confirm_session, start_next_handler)
+        self._executor = executor
+        self._may_run_ahead = may_run_ahead
+        self._result_sender = ResultSender(parts.sender, executor, self._confirm_session)
 
     async def process(self, records: list[ConsumerRecord]) -> None:
         """Wait until the one record of a call may run, handle it, and return when it is done.
@@ -94,28 +98,22 @@ class RecordProcessor(Processor):
         if self._counts.inbox_skipped == earlier_inbox_skips:  # skipped work does not show that an outage is over
             self._outages.note_success(handler, record, call)
 
-        # Send its result. The next handlers may start meanwhile, except with `exactly_once`, or while deliveries count
-        # towards `delivery_limit` because the partition's previous member has died.
+        # Send its result.
         result_topic = subscription.options["to"]
         pending_result = None
         try:
-            if result_topic is not None and result is not None:
-                partition = TopicPartition(record.topic, record.partition)
-                if results is None and not self._commits.counts_delivery(partition, record.offset):
-                    pending_result = PendingResult(partition)
-                    await self._result_sender.send(pending_result, result_topic, result, decoded.key)
-                else:
-                    await self._confirm_session()
-                    await context.send(result_topic, result, key=decoded.key)
             if results is not None:
-                results.close()
-                assert self._buffer is not None
-                if self._buffer.needs_dry_run(record):
-                    await self._buffer.dry_run(results)
+                await self._close_results(record, results, result, decoded.key)
+            elif result_topic is not None:
+                partition = TopicPartition(record.topic, record.partition)
+                pending_result = PendingResult(record, partition, record.key or self._outages.choose_key(record))
+                await self._send_result(pending_result, result_topic, result, decoded.key)
+        except NotDone:  # it runs again behind an earlier record of its key
+            sends.remember()
+            raise
         except Exception as error:
             sends.remember()
-            self._discard_results(record)
-            await self._use_attempt(FailedRecord(record, context.attempt, error), handler, span)
+            await self._fail_result(FailedRecord(record, context.attempt, error), handler, span)
             return
         finally:
             if pending_result is not None:
@@ -127,6 +125,35 @@ class RecordProcessor(Processor):
         self._problems.success_counts[function_name] += 1
         if self._problems.has_any:
             self._problems.forget(function_name, (origin.partition, origin.offset))
+
+    def _send_result(self, pending: PendingResult, topic: str, result: Any, key: Any) -> Awaitable[None]:
+        """Return the send of what a handler has returned, without `exactly_once`."""
+        if result is None:
+            return self._result_sender.skip(pending, topic)
+        # After the partition's previous member has died, a record that may kill this process must run alone.
+        is_counted = self._commits.counts_delivery(pending.partition, pending.record.offset)
+        may_run_ahead = self._may_run_ahead and not is_counted
+        return self._result_sender.send(pending, topic, result, key, may_run_ahead=may_run_ahead)
+
+    async def _close_results(self, record: ConsumerRecord, results: Results, result: Any, key: Any) -> None:
+        """Add what a handler with `exactly_once` has returned to its `results`. Raises if one is rejected by now."""
+        assert self._buffer is not None
+        topic = self._subscription.options["to"]
+        if topic is not None and result is not None:
+            await self._confirm_session()
+            await results.send(topic, result, key=key)
+        results.close()
+        if self._buffer.needs_dry_run(record):
+            await self._buffer.dry_run(results)
+
+    async def _fail_result(self, failed: FailedRecord, handler: Handler, span: Any) -> None:
+        """Use an attempt of a record whose result is rejected. If it waits, so do the later records of its key."""
+        self._discard_results(failed.record)
+        try:
+            await self._use_attempt(failed, handler, span)
+        except NotDone:
+            self._executor.take_back_later_calls()
+            raise
 
     async def _fail_call(self, failed: FailedRecord, handler: Handler, call: Call, span: Any) -> None:
         """Deal with a handler's exception. If an outage explains it, raise `NotDone`; otherwise it uses an attempt."""
@@ -140,6 +167,8 @@ class RecordProcessor(Processor):
     async def _use_attempt(self, failed: FailedRecord, handler: Handler, span: Any) -> None:
         """Retry a failed record, or give it up. Raises `NotDone` if it waits in its place for the next attempt."""
         await self._confirm_session()
+        if self._executor.is_in_vain():  # it may have failed only because an earlier record of its key is not done
+            raise NotDone([], [failed.record]) from None
         failure = await self._failed_attempts.retry_or_give_up(failed, handler=handler)
         record_error(span, failed.error)
         if failure is not None:

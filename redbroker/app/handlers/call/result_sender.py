@@ -4,7 +4,8 @@ So results share their round trips. Handlers run ahead for at most `AHEAD_S`. Th
 and continues without running ahead while those of another partition are overdue. A result waits for Redis without a
 time limit. One that is rejected counts until its retry or dead letter is stored.
 
-With `keep_order`, only records with other keys run ahead: see `Executor.release`.
+Later records of the same key run ahead, too, but their results are stored only if the earlier ones are. If the broker
+rejects a result, and its record waits for that, they run again after it: see `Executor.take_back_later_calls`.
 """
 
 import asyncio
@@ -13,43 +14,51 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.handlers.order.partition_work import NotDone
+
 if TYPE_CHECKING:
+    from redbroker.app.handlers.order.executor import Executor
+    from redbroker.app.handlers.order.item import Key
+    from redbroker.app.sending.queued_result import QueuedResult
     from redbroker.app.sending.sender import Sender
     from redbroker.base.types import TopicPartition
+    from redbroker.client.types import ConsumerRecord
 
 AHEAD_S = 0.1
 """For how long handlers go on after the oldest result that is not stored. It spans many round trips."""
+KEYLESS_IN_A_ROW_MAX = 500
+"""Results without a key go to the partition of the one that they depend on. After so many, they may choose another."""
 
 
 @dataclass(eq=False, slots=True)
 class PendingResult:
-    """The result of a record from `partition`. `ended` is set when this record and those before it are done."""
+    """The result of a `record` from `partition`. `ended` is set when this record and those before it have ended."""
 
+    record: ConsumerRecord
     partition: TopicPartition
+    key: Key
     sent_s: float = 0.0
+    queued: QueuedResult | None = None
+    """What the next result of its key depends on."""
+    earlier_count: int = 0
+    """On how many results of its key it depends, directly or not."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class ResultSender:
     """Sends the results of one subscription, in the order of each partition that it reads.
 
-    confirm_session     returns when this process still has its partitions, and cancels the caller otherwise
-    start_next_handler  lets the next handler start before the caller ends, and returns whether one did. If it is None,
-                        none runs ahead
+    confirm_session  returns when this process still has its partitions, and cancels the caller otherwise
     """
 
-    def __init__(
-        self,
-        sender: Sender,
-        confirm_session: Callable[[], Awaitable[None]],
-        start_next_handler: Callable[[], bool] | None,
-    ) -> None:
+    def __init__(self, sender: Sender, executor: Executor, confirm_session: Callable[[], Awaitable[None]]) -> None:
         self._sender = sender
+        self._executor = executor
         self._confirm_session = confirm_session
-        self._start_next_handler = start_next_handler
         # A set, the oldest first. A plain dict finds its first key slowly after many were deleted.
         self._pending: OrderedDict[PendingResult, None] = OrderedDict()
         self._newest: dict[TopicPartition, PendingResult] = {}
+        self._newest_of_key: dict[tuple[TopicPartition, Key], PendingResult] = {}
 
     async def wait_if_overdue(self, partition: TopicPartition) -> None:
         """If any result has been on its way for over `AHEAD_S`, wait until those of this partition have ended."""
@@ -57,31 +66,62 @@ class ResultSender:
         if newest is not None and self._is_overdue():
             await newest.ended.wait()
 
-    async def send(self, result: PendingResult, topic: str, value: Any, key: Any) -> None:
+    async def send(self, result: PendingResult, topic: str, value: Any, key: Any, *, may_run_ahead: bool) -> None:
         """Send a result, and return when it is stored. Raises as `Sender.send` does. In each case, call `end` later.
 
-        The next handler starts meanwhile, unless that is turned off, or a result of another partition is overdue: it
-        has been on its way for over `AHEAD_S`. If results of this partition are on their way then, wait for them first.
+        With `may_run_ahead`, the next handler starts meanwhile, unless a result of another partition is overdue: it has
+        been on its way for over `AHEAD_S`. If results of this partition are on their way then, wait for them first.
+
+        Raises `NotDone` if the record must run again, because an earlier one of its key waits.
         """
-        partition = result.partition
-        await self.wait_if_overdue(partition)
+        await self.wait_if_overdue(result.partition)
         await self._confirm_session()
-        previous = self._newest.get(partition)  # the last result of this partition that is still on its way
+        self._raise_if_in_vain(result)
+        previous = self._newest.get(result.partition)  # the last result of this partition that is still on its way
+        earlier = self._newest_of_key.get((result.partition, result.key))
         is_overdue_elsewhere = previous is None and self._is_overdue()
-        if self._start_next_handler is None or is_overdue_elsewhere:
+        is_row_full = key is None and earlier is not None and earlier.earlier_count >= KEYLESS_IN_A_ROW_MAX
+        is_stored = False
+        try:
+            if may_run_ahead and not is_overdue_elsewhere and not is_row_full:
+                after = None if earlier is None else earlier.queued
+                result.queued = await self._sender.queue_result(topic, value, key, after)
+            if result.queued is None:
+                self._sender.stop_gathering(topic)
+            else:
+                previous = self._newest.get(result.partition)  # a parallel call may have passed during a registration
+                self._run_ahead(result, earlier, topic)
+                is_stored = await result.queued.wait()
+        except Exception:
+            await self._wait_for_turn(result, previous)  # so the records of a partition end in their order
+            raise
+        await self._wait_for_turn(result, previous)
+        if not is_stored:
             await self._sender.send(topic, value, key=key)
-            return
-        result.sent_s = asyncio.get_running_loop().time()
-        self._newest[partition] = result
-        self._pending[result] = None
-        await self._send_ahead(previous, topic, value, key)
+
+    async def skip(self, result: PendingResult, topic: str) -> None:
+        """Return when the earlier results of its key are stored, for a record without a result. Call `end` later.
+
+        The next handler starts meanwhile. Raises `NotDone` if the record must run again.
+        """
+        earlier = self._newest_of_key.get((result.partition, result.key))
+        previous = None
+        if earlier is not None:
+            previous = self._newest.get(result.partition) or earlier
+            result.queued = earlier.queued
+            self._run_ahead(result, earlier, topic)
+        await self._wait_for_turn(result, previous)
 
     def end(self, result: PendingResult) -> None:
-        """Let the records behind a result go on, because its record is done or cancelled."""
+        """Let the records behind a result go on, because the call of its record ends."""
+        if result.queued is None:  # no record has run ahead of it
+            return
         result.ended.set()
         self._pending.pop(result, None)
         if self._newest.get(result.partition) is result:
             del self._newest[result.partition]
+        if self._newest_of_key.get((result.partition, result.key)) is result:
+            del self._newest_of_key[result.partition, result.key]
 
     def _is_overdue(self) -> bool:
         """Return whether a result has been on its way for longer than `AHEAD_S`."""
@@ -90,20 +130,27 @@ class ResultSender:
         oldest = next(iter(self._pending))
         return asyncio.get_running_loop().time() - oldest.sent_s > AHEAD_S
 
-    async def _send_ahead(self, previous: PendingResult | None, topic: str, value: Any, key: Any) -> None:
-        """Send a result, start the next handler, and wait for this result and the `previous` one of its partition.
+    def _run_ahead(self, result: PendingResult, earlier: PendingResult | None, topic: str) -> None:
+        """Note that a result is on its way, behind the `earlier` one of its key, and start the next handler."""
+        assert result.queued is not None
+        result.sent_s = asyncio.get_running_loop().time()
+        if earlier is not None:
+            result.earlier_count = earlier.earlier_count + 1
+        self._pending[result] = None
+        self._newest[result.partition] = result
+        self._newest_of_key[result.partition, result.key] = result
+        if self._executor.release():  # keep the batch open: sending one costs more CPU time than a handler
+            result.queued.producer_state.gather(topic)
+        else:
+            result.queued.producer_state.stop_gathering(topic)
 
-        So the records of a partition end in their order, also if this send fails.
-        """
-        try:
-            await self._sender.send(topic, value, key=key, on_accepted=self._start_next_handler)
-        except Exception:
-            await _wait_until_ended(previous)
-            raise
-        await _wait_until_ended(previous)
+    async def _wait_for_turn(self, result: PendingResult, previous: PendingResult | None) -> None:
+        """Wait until the `previous` result of the partition has ended. Raises `NotDone` if this one must run again."""
+        if previous is not None:
+            await previous.ended.wait()
+        self._raise_if_in_vain(result)
 
-
-async def _wait_until_ended(result: PendingResult | None) -> None:
-    """Wait until the record of a result is done or cancelled, if there is a result."""
-    if result is not None:
-        await result.ended.wait()
+    def _raise_if_in_vain(self, result: PendingResult) -> None:
+        """Raise `NotDone` if the record of a result must run again, because an earlier one of its key waits."""
+        if self._executor.is_in_vain():
+            raise NotDone([], [result.record]) from None

@@ -120,19 +120,12 @@ class OwnNote:
         """Return a note that calls all records before `own_end` done, except `open_offsets` and those of `open_names`.
 
         `open_names` maps the hashes ("names") of keys to offsets: from there on, no record of the key counts as done.
-        This adds the key of each unfinished record that later ones of its key may have overtaken: if it runs again, so
-        must they, or it would overwrite what they have done.
         """
-        names = dict(open_names)
-        for offset, key in self._backlog.overtaken.items():
-            if offset < self.own_end and not isinstance(key, int):  # an offset stands in for a missing key
-                name = name_key(key)
-                names[name] = min(offset, names.get(name, offset))
         return DoneRecords(
             end=self.own_end,
             leader_epoch=self.leader_epoch,
             open_ranges=collect_ranges(open_offsets),
-            open_names=names,
+            open_names=dict(open_names),
             open_types=self._open_types,
         )
 

@@ -46,8 +46,6 @@ class Backlog(Progress):
         """True from the failure of a record until all records are done. Keys can be held only in that time."""
         self.has_ever_put_back = False
         """Whether a call has ever left a record to do again."""
-        self.overtaken: dict[int, Key] = {}
-        """The keys of the records that are not done, although the next record of their key may be, by offset."""
         self._held_bytes = 0  # the sum of `Item.counted_bytes`
 
     def count_records(self, key: Key) -> int:
@@ -101,16 +99,18 @@ class Backlog(Progress):
             self.take(self.ready[0])
         return batch
 
+    def lock(self, key: Key) -> None:
+        """Keep the records of a key from becoming ready until `unlock`, as if one of them were running."""
+        self._unlist_line(key)
+        self.running_keys.add(key)
+        self._list_line(key)
+
     def unlock(self, key: Key) -> None:
         """Note that no record of this key runs any more. Its next record becomes ready, unless the key is held."""
         if key in self.running_keys:
             self._unlist_line(key)
             self.running_keys.remove(key)
             self._list_line(key)
-
-    def note_overtaken(self, item: Item) -> None:
-        """Note that later records of its key may be done before this running record is."""
-        self.overtaken[item.offset] = item.key
 
     def finish(self, items: Sequence[Item]) -> None:
         """Note that these records of one call are done. They must be in the order of their offsets.
@@ -119,8 +119,6 @@ class Backlog(Progress):
         ends when no record is left.
         """
         super().finish(items)
-        if self.overtaken:  # records that were still storing their results when the next one of their key could start
-            self.overtaken.pop(items[-1].offset, None)
         if self.is_after_failure:
             for item in items:
                 self._held_bytes -= item.counted_bytes

@@ -60,6 +60,8 @@ class _Call:
     """Since when it counts for `Executor.oldest_s`, in real time."""
     is_in_vain: bool = False
     """Whether its records must run again whatever its outcome, because an earlier one of their keys does."""
+    stops_key: bool = False
+    """Whether no record of its key may start before it has ended, although it is released."""
 
 
 @dataclass(slots=True)
@@ -227,6 +229,12 @@ class Executor:
             return None
         return next((wait.offset for wait in work.waiting.waits.values() if wait.offset < record.offset), None)
 
+    def is_in_vain(self) -> bool:
+        """Return whether the records of the current task will run again, behind an earlier one of their keys."""
+        task = asyncio.current_task()
+        assert task is not None
+        return self._running[task].is_in_vain
+
     def has_cancelled(self, task: asyncio.Task[Any]) -> bool:
         """Return whether `remove` has cancelled the task of this call."""
         return task in self._cancelled
@@ -294,26 +302,37 @@ class Executor:
     def release(self) -> bool:
         """Let the next call start while the caller's task still stores its result. Return whether one did.
 
-        From now on, that task does not count for the limits. With `keeps_order`, it can still fail and be repeated, so
-        the records of its key wait for it. Otherwise they start, too, and if it is repeated, it waits alone.
+        From now on, that task does not count for the limits, and later records of its key may start. If it fails after
+        all, it must call `take_back_later_calls`.
         """
         task = asyncio.current_task()
         assert task is not None
         call = self._running[task]
         work = call.work
-        if call.items[0].offset in work.backlog.overtaken:  # it is being repeated, and waits until this call ends
+        if work.backlog.is_after_failure and work.is_waiting(call.items[0].key):  # its outcome decides what is next
             return False
-        if not self._limits.keeps_order:
-            work.backlog.note_overtaken(call.items[0])
-            work.end_call(call.items, call.began_s)  # but its record is done only when the task ends
-        elif work.backlog.is_after_failure:  # keys may wait, so the outcome of this call decides what is next
-            return False
-        else:
-            work.free_slot_for_other_keys(call.items[0])
+        work.end_call(call.items, call.began_s)  # but its record is done only when the task ends
+        if self._limits.key_waits_for_result:
+            _stop_key(call)
         self._released.add(task)
         earlier_count = len(self._running)
         self._context.copy().run(self._reschedule, work)  # the next call must not inherit what this one has bound
         return len(self._running) > earlier_count
+
+    def take_back_later_calls(self) -> None:
+        """Let the later calls of the current task's key run again, because its record is about to wait after all."""
+        task = asyncio.current_task()
+        assert task is not None
+        if task not in self._released:
+            return
+        failed_call = self._running[task]
+        [failed] = failed_call.items
+        _stop_key(failed_call)
+        for call in self._running.values():
+            [item] = call.items
+            if call.work is failed_call.work and item.key == failed.key and item.offset > failed.offset:
+                call.is_in_vain = True
+                _stop_key(call)
 
     def begin_again(self) -> None:
         """Let the call of the current task count as one that has started now: for `oldest_s` and `list_running`."""
@@ -496,23 +515,16 @@ class Executor:
         call = self._running.pop(task)
         work = call.work
         was_released = task in self._released
-        has_ended_in_release = was_released and not self._limits.keeps_order  # `release` has called `end_call`
         self._released.discard(task)
         self._cancelled.discard(task)
         self._call_ended.set()
         if task.cancelled():  # the next owner of the partition handles its records again
-            if not has_ended_in_release:
+            if not was_released:
                 work.free_slot(call.items)
         elif (error := task.exception()) is not None and not isinstance(error, NotDone):
             self.failure = self.failure or error
-        elif call.is_in_vain:
-            work.end_call(call.items, call.began_s, not_done=NotDone([], [item.record for item in call.items]))
-        elif has_ended_in_release and error is not None:
-            work.put_back_overtaken(call.items[0], error)
-        elif has_ended_in_release:
-            work.backlog.finish(call.items)
-        elif done_items := work.end_call(call.items, call.began_s, not_done=error):
-            work.backlog.finish(done_items)
+        else:
+            _settle(call, error, was_released=was_released)
         earlier_count = len(self._running)
         self._reschedule(work)
         if self._released and not was_released and len(self._running) == earlier_count:  # no call has started
@@ -578,6 +590,29 @@ class Executor:
         """Wait until the next call has ended, in any partition."""
         self._call_ended.clear()
         await self._call_ended.wait()
+
+
+def _stop_key(call: _Call) -> None:
+    """Start no record with the key of a call until that has ended."""
+    if not call.stops_key:
+        call.stops_key = True
+        call.work.stop_key(call.items[0].key)
+
+
+def _settle(call: _Call, not_done: NotDone | None, *, was_released: bool) -> None:
+    """Finish the records of a call that has ended, or put them back."""
+    work = call.work
+    if call.is_in_vain:
+        not_done = NotDone([], [item.record for item in call.items])
+    if not was_released:
+        if done_items := work.end_call(call.items, call.began_s, not_done):
+            work.backlog.finish(done_items)
+    elif not_done is None:
+        work.backlog.finish(call.items)
+    else:
+        work.put_back_released(call.items, not_done)
+    if call.stops_key:
+        work.resume_key(call.items[0].key)
 
 
 def _collect_committable(works: Collection[PartitionWork]) -> dict[TopicPartition, int]:

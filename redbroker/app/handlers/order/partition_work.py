@@ -1,6 +1,7 @@
 """What the executor knows of one partition: which call may start, and what the end of a call means for its records."""
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
@@ -66,12 +67,12 @@ def raise_if_waiting(failure: Failure | None) -> None:
 class Limits(NamedTuple):
     """How the calls of a subscription are made.
 
-    parallel          calls that run at once in a partition
-    concurrency       calls that run at once in all partitions
-    in_flight_max     records at which a partition is full, without those of waiting keys
-    batch             the most records in a call
-    batch_wait_ms     how long the oldest record waits for a full batch
-    keeps_order       whether a call that was released can still fail, so that its key must wait for its end
+    parallel              calls that run at once in a partition
+    concurrency           calls that run at once in all partitions
+    in_flight_max         records at which a partition is full, without those of waiting keys
+    batch                 the most records in a call
+    batch_wait_ms         how long the oldest record waits for a full batch
+    key_waits_for_result  whether the next record of a key starts only when the result of the one before it is stored
     """
 
     parallel: int
@@ -79,7 +80,7 @@ class Limits(NamedTuple):
     in_flight_max: int
     batch: int = 1
     batch_wait_ms: int = 0
-    keeps_order: bool = False
+    key_waits_for_result: bool = False
 
 
 Phase = Literal["running", "draining", "stopped"]
@@ -131,7 +132,7 @@ class PartitionWork:
         self._batch_size = limits.batch  # it falls to 1 in an outage, and doubles with each call
         self._slot_count = limits.parallel  # how many calls may run now: 1 while a record runs alone
         self._used_slots = 0
-        self._storing_keys: set[Key] = set()  # of the calls that have no slot any more, and only store their results
+        self._stopped_keys = Counter[Key]()  # by the number of calls whose end they wait for
         self._started_end = 0  # the first record of each call so far lies before this offset
 
     @property
@@ -149,6 +150,10 @@ class PartitionWork:
         """Whether all records wait for one, although those with other keys may be able to succeed."""
         waiting = self.waiting
         return isinstance(waiting, WaitingPartition) and waiting.has_outage and not waiting.away_keys
+
+    def is_waiting(self, key: Key) -> bool:
+        """Return whether the first record of a key has failed, or its records are held for such a failure."""
+        return key in self.waiting.waits or key in self.backlog.held_keys
 
     def is_trial(self, offset: int) -> bool:
         """Return whether a running record has passed one that it would have to wait for."""
@@ -279,25 +284,32 @@ class PartitionWork:
 
     def free_slot(self, items: list[Item]) -> None:
         """Let further calls start, also with the key of this one, whatever has become of its records."""
-        key = items[0].key
-        if key in self._storing_keys:  # its slot was freed when its handler returned, before it stored its result
-            self._storing_keys.remove(key)
-        else:
-            self._used_slots -= 1
+        self._used_slots -= 1
         if self.backlog.running_keys:  # the check saves a call for most records
             for item in items:
                 self.backlog.unlock(item.key)
 
-    def free_slot_for_other_keys(self, item: Item) -> None:
-        """Let calls with other keys start, while that of this record stores its result. Call `end_call` later."""
-        self._used_slots -= 1
-        self._storing_keys.add(item.key)
-
-    def put_back_overtaken(self, item: Item, not_done: NotDone) -> None:
-        """Let a record wait whose call has failed after `end_call`. Its key has gone on, so it waits alone."""
-        item.key = item.offset
-        self._update_waits([item], not_done, duration_ms=0)
+    def put_back_released(self, items: list[Item], not_done: NotDone) -> None:
+        """Put back a record whose call has failed after `end_call`, or must run again behind such a record."""
+        self._update_waits(items, not_done, duration_ms=0)
         self._on_wait()
+
+    def stop_key(self, key: Key) -> None:
+        """Start no record of a key until `resume_key` has been called as often."""
+        self._stopped_keys[key] += 1
+        if self.backlog.is_parallel:  # so the records of other keys pass it
+            self.backlog.lock(key)
+
+    def resume_key(self, key: Key) -> None:
+        """Undo one call of `stop_key`."""
+        self._stopped_keys[key] -= 1
+        if self._stopped_keys[key] > 0:
+            return
+        del self._stopped_keys[key]
+        self.backlog.unlock(key)
+        wait = self.waiting.waits.get(key)
+        if wait is not None and wait.due_ms <= self.now_ms():  # its backoff has ended while a later record was running
+            self.waiting.probe(key)
 
     def drain(self) -> None:
         """Start only the records before the last started one, so that the last commit can cover that."""
@@ -324,7 +336,7 @@ class PartitionWork:
             item = self.waiting.choose(self.now_ms())
         else:  # nothing drains behind a failed record: the metadata of the last commit says what is done there
             return None
-        if item is None or item.key in self._storing_keys:  # the previous record of its key still stores its result
+        if item is None or item.key in self._stopped_keys:
             return None
         if self._phase != "running" and (self._phase == "stopped" or item.offset >= self._started_end):
             return None

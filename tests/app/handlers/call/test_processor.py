@@ -1,12 +1,11 @@
 """Results for `to=` share their round trips to Redis. A proxy counts them."""
 
 import asyncio
-import contextlib
 import time
 
 import pytest
 
-from redbroker import Connection, KafkaError, RedBroker, Retry
+from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers import committer
 from redbroker.app.handlers.call import result_sender
 from redbroker.client.producer import partition_queue
@@ -54,12 +53,13 @@ async def test_results_share_their_appends_and_are_stored_before_the_commit(
     assert len(appends) < 20 and [*(await committed(connection, "g")).values()] == [len(NUMBERS)]
 
 
+@pytest.mark.virtual_time
 async def test_no_record_begins_after_one_whose_result_is_rejected(valkey: Server, connection: Connection) -> None:
     await orders(connection, b"a", bytes(60_000), b"c")
     app = copying(valkey.url, seen := [])
-    with contextlib.suppress(KafkaError):
-        async with app:
-            await until(lambda: "MESSAGE_TOO_LARGE" in (app.health()["failure"] or ""))
+    async with app:
+        await until(lambda: len(seen) == 3)
+    assert seen[2] == seen[1]
     assert b"c" not in seen and [*(await committed(connection, "g")).values()] == [1]
 
 

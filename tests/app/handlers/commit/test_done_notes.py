@@ -11,7 +11,7 @@ from redbroker import Connection, RedBroker, Retry
 from redbroker.app.handlers.commit import partition_notes
 from redbroker.app.handlers.commit.deliveries import parse_metadata
 from redbroker.app.handlers.order import backlog
-from redbroker.app.sending.sender import Sender
+from redbroker.app.sending.queued_result import QueuedResult
 from redbroker.base.background import FINISH_S
 from redbroker.client.remote.done_journals import RemoteDoneJournals
 from redbroker.engine.groups.done_journals import DoneJournals
@@ -269,11 +269,10 @@ async def test_what_is_done_behind_a_slow_call_stays_done(
 async def test_a_key_repeats_in_order_from_a_record_whose_result_was_not_stored(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The later record of that key is done, but the earlier one would overwrite its work."""
+    """The later record of that key has run, but the earlier one would overwrite its work."""
     handled = []
 
-    async def accept_only(*_: Any, on_accepted: Any, **__: Any) -> None:
-        on_accepted()
+    async def wait_for_ever(_: QueuedResult) -> None:
         await asyncio.Event().wait()
 
     async def deploy(keys: list[str]) -> None:
@@ -290,7 +289,7 @@ async def test_a_key_repeats_in_order_from_a_record_whose_result_was_not_stored(
             await asyncio.gather(*(orders.send(number, key=key) for number, key in enumerate(keys)))
         with monkeypatch.context() as patch:
             if keys:
-                patch.setattr(Sender, "send", accept_only)
+                patch.setattr(QueuedResult, "wait", wait_for_ever)
             async with app:
                 await asyncio.sleep(5)
 
