@@ -1,4 +1,4 @@
-"""A service that inserts up to 500 orders with one statement. An order that is not valid becomes a dead letter alone.
+"""A service that inserts up to 500 orders with one statement. One that is not valid holds up only its customer.
 
 python -m examples.bulk_insert            # needs Redis or Valkey at localhost:6379; stop it with Ctrl-C
 """
@@ -7,14 +7,14 @@ import sqlite3
 from contextlib import closing
 from dataclasses import dataclass
 
-from redbroker import BatchContext, RedBroker, Retry
+from redbroker import RedBroker
 
 DATABASE = "orders.sqlite"
 
 
 @dataclass
 class Order:
-    """The value of a record in `orders`."""
+    """The value of a record in `orders`. Its key is the customer."""
 
     id: int
     cents: int
@@ -24,24 +24,13 @@ app = RedBroker("redis://localhost:6379")
 orders = app.topic("orders", key=str, value=Order, partitions=4)
 
 
-@orders.subscribe(
-    group="warehouse",
-    batch=500,
-    batch_wait="1s",
-    retry=Retry(attempts=5, on=(sqlite3.OperationalError,)),
-    dlq="orders.dlq",
-)
-def store(batch: list[Order], ctx: BatchContext) -> None:
-    """A plain function runs in a thread. If it raises, all its records are retried."""
-    rows: list[tuple[int, str, int]] = []
-    for order, record in zip(batch, ctx.records, strict=True):
-        if order.cents < 0:
-            record.fail(ValueError("a negative amount"))
-        else:
-            rows.append((order.id, record.key, order.cents))
-    with closing(sqlite3.connect(DATABASE)) as database, database:
-        database.execute("CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, customer TEXT, cents INTEGER)")
-        database.executemany("INSERT OR REPLACE INTO orders VALUES (?, ?, ?)", rows)  # a record may arrive twice
+@orders.subscribe(group="warehouse", batch=500, batch_wait="1s")
+def store(batch: list[Order]) -> None:
+    """A plain function runs in a thread. If it raises, RedBroker finds the bad orders, and the others are stored."""
+    rows = [(order.id, order.cents) for order in batch]
+    with closing(sqlite3.connect(DATABASE)) as database, database:  # one transaction
+        database.execute("CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, cents INTEGER CHECK (cents >= 0))")
+        database.executemany("INSERT OR REPLACE INTO orders VALUES (?, ?)", rows)  # a record may arrive twice
 
 
 if __name__ == "__main__":

@@ -13,15 +13,13 @@ pytestmark = pytest.mark.slow
 
 
 async def test_valid_orders_are_inserted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = tmp_path / "later" / "orders.sqlite"
+    path = tmp_path / "orders.sqlite"
     monkeypatch.setattr(bulk_insert, "DATABASE", str(path))
+    orders = [("ann", Order(1, 500)), ("ann", Order(2, -1)), ("bob", Order(3, 700)), ("ann", Order(4, 900))]
     async with app.test() as t:
-        for order in (Order(1, 500), Order(2, -1), Order(3, 700)):
-            await t.send("orders", order, key="ann")
+        for customer, order in orders:
+            await t.send("orders", order, key=customer, partition=0)
         await t.advance(1)
-        assert sorted(type(error).__name__ for _, error in t.failures) == [*["OperationalError"] * 2, "ValueError"]
-        path.parent.mkdir()
-        await t.advance(2)
-        assert await t.sent("orders.dlq") == [b'{"id":2,"cents":-1}']
+        assert [(record.offset, type(error)) for record, error in t.failures] == [(1, sqlite3.IntegrityError)]
     with closing(sqlite3.connect(path)) as database:
-        assert database.execute("SELECT * FROM orders").fetchall() == [(1, "ann", 500), (3, "ann", 700)]
+        assert database.execute("SELECT * FROM orders").fetchall() == [(1, 500), (3, 700)]
