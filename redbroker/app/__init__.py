@@ -11,6 +11,7 @@ values/                 the types of topics: their encodings and checks, and sev
 sending/                how records reach the producer: from handlers, threads and other event loops
 topics/                 creates topics, and connects their schemas
 config.py, retries.py   the settings, and `Retry`
+noted_failures.py       the failed attempts during `app.test()`, and which of them the test has seen
 wiring/                 puts the core and the features together
 
 Queues, streams, the outbox and schemas are in `redbroker.features`, and are imported only by an app that declares them.

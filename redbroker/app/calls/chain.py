@@ -30,7 +30,7 @@ from redbroker.client.tracing import load_opentelemetry, processing
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
-    from redbroker.app.calls.noted_failures import NotedFailures
+    from redbroker.app.noted_failures import NotedFailures
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
 

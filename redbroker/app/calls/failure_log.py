@@ -44,7 +44,7 @@ class FailureLog:
     def add(
         self, log: logging.Logger, level: int, error: BaseException, message: str, name: str, *arguments: str | float
     ) -> None:
-        """Log or count a line about the record `name`, which is the first argument of `message`."""
+        """Log or count a line. `name` is what has failed, such as a record, and the first argument of `message`."""
         failure = identify_failure(error)
         if level >= logging.ERROR:
             if len(self._last_error_s) >= KEYS_MAX:

@@ -43,13 +43,13 @@ from redbroker.engine.storage_url import format_storage_name, is_embedded, is_ka
 from redbroker.settings.config import NotGivenNumber, Settings
 
 if TYPE_CHECKING:
-    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.app.calls.probes import Probes
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.handlers.runner import SubscriptionRunner
     from redbroker.app.hosting.declarer import Declarer
     from redbroker.app.hosting.restarts import RestartableRunner
+    from redbroker.app.noted_failures import NotedFailures
     from redbroker.app.wiring.connection import Connection
     from redbroker.base.progress import DueStep
 

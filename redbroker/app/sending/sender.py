@@ -24,8 +24,8 @@ from redbroker.client.errors import BufferFullError, DeliveryError, ProducerReco
 from redbroker.client.producer.validation import encode_record
 
 if TYPE_CHECKING:
-    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.app.config import AppConfig
+    from redbroker.app.noted_failures import NotedFailures
     from redbroker.app.sending.late_start import LateStart
     from redbroker.app.sending.result_buffer import Results
     from redbroker.app.topics.creation import AppTopics

@@ -18,8 +18,8 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from redbroker.app.calls.noted_failures import NotedFailures
 from redbroker.app.hosting.instance import Instance
+from redbroker.app.noted_failures import NotedFailures
 from redbroker.app.testing.blocking_test import BlockingAppTest
 from redbroker.app.testing.failure_check import check_end, check_repeats
 from redbroker.app.testing.running_clock import keep_loop_clock_running

@@ -4,7 +4,7 @@ import sys
 import traceback
 from typing import NoReturn
 
-from redbroker.app.calls.noted_failures import NotedFailure, NotedFailures
+from redbroker.app.noted_failures import NotedFailure, NotedFailures
 
 REPEATS_MAX = 1_000
 """With the default backoff, so many attempts take three and a half days on the test's clock, and a few real seconds."""

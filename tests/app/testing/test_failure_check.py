@@ -56,6 +56,7 @@ KINDS = WITH_DEAD_LETTERS | {
     "no options": subscribe(),
     "outage": subscribe(retry=Retry(outage_on=(KeyError,))),
     "outage of a job": work(retry=Retry(outage_on=(KeyError,))),
+    "stream without options": stream(),
     "skipping stream": stream(on_failure="skip"),
 }
 
@@ -149,14 +150,14 @@ async def test_an_error_that_has_reached_its_caller_is_seen() -> None:
     queue = app.queue("work", retry=TWICE)
     function = queue.function(look_up)
     answering = queue.function(name="answering", answers=(KeyError,))(lambda customer: look_up(customer))
-    with pytest.raises(KeyError, match="nobody asks") as raised:
+    with pytest.raises(KeyError, match="unread") as raised:
         async with app.test() as t:
             with pytest.raises(KeyError):
                 await answering.request("ann")
             with pytest.raises(RequestFailed):
                 await function.request("bob")
             awaited, polled, _ = [
-                await function.options(result=True).send(customer) for customer in ("cid", "dan", "nobody asks")
+                await function.options(result=True).send(customer) for customer in ("cid", "dan", "unread")
             ]
             await t.settle()
             status = await polled.status()

@@ -232,7 +232,8 @@ class BatchProcessor(Processor):
             if self._must_wait_together(suspects, error):
                 _fail_all(suspects, error)
             else:
-                log.info(SPLIT, self._handler.name, len(call.records), format_reason(error))
+                arguments = (self._handler.name, len(call.records), format_reason(error))
+                self._chain.failure_log.add(log, logging.INFO, error, SPLIT, *arguments)
 
     def _must_wait_together(self, records: Sequence[BatchRecord], error: Exception) -> bool:
         """Return whether all records of a call use an attempt, because its halves must not run at once.

@@ -22,8 +22,8 @@ from redbroker.features.jobs.app.duplicates import parse_first_id
 from redbroker.features.jobs.app.job_results import JobError, decode_result, has_succeeded
 from redbroker.features.jobs.app.repeated_jobs import note_use
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, report_poll, report_result_wait
+from redbroker.features.jobs.app.seen_errors import note_error_seen
 from redbroker.features.jobs.app.stores import get_queue_store
-from redbroker.features.jobs.app.testing import note_error_seen
 from redbroker.features.jobs.rules.expiry import EXPIRED_ERROR, EXPIRED_RESULT
 from redbroker.features.jobs.rules.records import GENERATED_ID, NO_OFFSET
 from redbroker.features.jobs.storage.origin import Origin, encode_no_result

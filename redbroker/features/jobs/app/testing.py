@@ -1,27 +1,20 @@
-"""Lists the jobs of a function for `app.test()`, and tells it which errors of jobs have reached their callers."""
+"""Lists the jobs of a function for `app.test()`."""
 
 import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from redbroker.engine.metadata.configs import list_priority_topics
-from redbroker.features.jobs.rules.records import parse_function_name, read_job_id
+from redbroker.features.jobs.rules.records import parse_function_name
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
-    from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.features.jobs.app.function import JobFunction
 
 ALL_JOBS = 1 << 20
-
-
-def note_error_seen(sender: Sender, job_id: str) -> None:
-    """Note that a caller has got the error of a job. Its failures so far then do not fail the test, if one runs."""
-    if sender.instance is not None and sender.instance.failures is not None:
-        sender.instance.failures.see_records(lambda record: read_job_id(record) == job_id)
 
 
 async def list_arguments(

@@ -22,7 +22,7 @@ from redbroker.features.streams.plan.nodes import Node
 from redbroker.features.streams.run.failures import DeadLetter, Failures, Hold, Repetition, TaskFailure
 
 if TYPE_CHECKING:
-    from redbroker.app.calls.noted_failures import NotedFailures
+    from redbroker.app.noted_failures import NotedFailures
     from redbroker.client.clock import Clock
     from redbroker.features.streams.plan.nodes import OnFailure, Source
     from redbroker.features.streams.plan.plan import Plan

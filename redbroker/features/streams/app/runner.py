@@ -58,8 +58,8 @@ from redbroker.features.streams.state.stores.cache import CacheLimit
 from redbroker.features.streams.storage.stored_task import needs_new_start
 
 if TYPE_CHECKING:
-    from redbroker.app.calls.noted_failures import NotedFailures
     from redbroker.app.config import StreamsConfig
+    from redbroker.app.noted_failures import NotedFailures
     from redbroker.features.streams.run.tasks.commits import Position
 
 

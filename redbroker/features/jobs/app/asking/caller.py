@@ -29,8 +29,8 @@ from redbroker.features.jobs.app.options import Answers
 from redbroker.features.jobs.app.plain import build_unsupported_error
 from redbroker.features.jobs.app.request_errors import RequestFailed, RequestTimeout
 from redbroker.features.jobs.app.result_waits import report_result_wait
+from redbroker.features.jobs.app.seen_errors import note_error_seen
 from redbroker.features.jobs.app.stores import get_queue_store, has_only_kafka_apis
-from redbroker.features.jobs.app.testing import note_error_seen
 from redbroker.features.jobs.rules.expiry import EXPIRED_RESULT
 from redbroker.features.jobs.rules.records import EXPIRES_HEADER, ID_HEADER, REQUEST_HEADER, RESULT_HEADER
 from redbroker.features.jobs.storage.repeated import call_with_retries

@@ -8,8 +8,8 @@ from pydantic_core import from_json
 
 from redbroker.base.error_text import format_error
 from redbroker.features.jobs.app.job_results import JobError
+from redbroker.features.jobs.app.seen_errors import note_error_seen
 from redbroker.features.jobs.app.sent_job import decode_function_result
-from redbroker.features.jobs.app.testing import note_error_seen
 from redbroker.features.jobs.app.values.tagged_arguments import read_untyped_arguments
 from redbroker.wire.records import iter_records
 
