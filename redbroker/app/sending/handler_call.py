@@ -305,6 +305,8 @@ def _after_fork() -> None:
     With `exactly_once` or `inbox=`, sends of the child raise. Otherwise they no longer belong to a handler.
     """
     call = CURRENT_CALL.get()
+    if call is not None:
+        call.noted_sends = None  # the parent would not learn of them
     if call is not None and call.results is not None:
         call.results.close(SENT_BY_CHILD)
     elif call is not None and call.outbox_sends is not None:

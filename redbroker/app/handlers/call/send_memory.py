@@ -15,6 +15,7 @@ Forgetting is always safe: it costs a duplicate, and never an event.
 import contextlib
 import hashlib
 import itertools
+import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Any
@@ -42,6 +43,7 @@ HEADERS_OF_ATTEMPT = (HEADER_PREFIX, AFTER_SET_HEADER, "traceparent", "tracestat
 
 Content = tuple[tuple[Any, ...], bytes | None, bytes | None, EncodedHeaders]
 """What two equal sends have in common: the options, including the topic, and the key, value and headers."""
+ListedSend = tuple[Block | None, Content, StoredSend]
 Position = tuple[str, int, int, int]
 """The topic, partition, offset and timestamp of a record. Unlike its origin, no other record has the same."""
 
@@ -82,6 +84,8 @@ class SendMemory:
         self._records: dict[Position, RecordSends] = {}
         self._in_retry_topics = OrderedDict[History, RecordSends]()  # their positions are unknown until they arrive
         self._call_numbers = itertools.count()
+        self.lock = threading.RLock()
+        """A handler may send through another app, whose event loop runs in another thread."""
         self.size = 0
         """How much is remembered: see `SIZE_MAX`."""
 
@@ -99,11 +103,7 @@ class SendMemory:
     @contextlib.contextmanager
     def hand_over(self, record: ConsumerRecord, headers: Headers, now_ms: int) -> Iterator[None]:
         """Keep the sends of a record for its copy with these headers, which the block stores in a retry topic."""
-        while self._in_retry_topics:
-            oldest = next(iter(self._in_retry_topics))
-            if oldest.due_ms + OVERDUE_MS > now_ms:
-                break
-            self._forget(self._in_retry_topics.pop(oldest))
+        self._forget_overdue_retries(now_ms)
         retry = parse_history(record._replace(headers=headers))
         if retry not in self._in_retry_topics and (owner := self._records.pop(_locate(record), None)):
             self._in_retry_topics[retry] = owner  # already now: the copy can arrive before its send returns
@@ -123,7 +123,7 @@ class SendMemory:
     def forget_partitions(self, partitions: Collection[TopicPartition]) -> None:
         """Forget the records of partitions that have left this member. A failover may have lost their sends."""
         lost = set(partitions)
-        for position in [position for position in self._records if position[:2] in lost]:
+        for position in [position for position in list(self._records) if position[:2] in lost]:
             self._forget(self._records.pop(position))
         for retry in [retry for retry in self._in_retry_topics if (self._topic, retry.partition) in lost]:
             self._forget(self._in_retry_topics.pop(retry))
@@ -200,19 +200,27 @@ class SendMemory:
             if position not in self._records and (owner := self._in_retry_topics.pop(parse_history(record), None)):
                 self._records[position] = owner
 
+    def _forget_overdue_retries(self, now_ms: int) -> None:
+        while self._in_retry_topics:
+            oldest = next(iter(self._in_retry_topics))
+            if oldest.due_ms + OVERDUE_MS > now_ms:
+                break
+            self._forget(self._in_retry_topics.pop(oldest))
+
     def _forget(self, owner: RecordSends, kept_groups: Collection[SendGroup] = ()) -> None:
-        while owner.groups:
-            group = owner.groups.pop()
-            if group in kept_groups:
-                group.owner_count -= 1
-            else:
-                self.drop_group(group)
-        owner.is_forgotten = True
-        self.size -= RECORD_SIZE
+        with self.lock:
+            while owner.groups:
+                group = owner.groups.pop()
+                if group in kept_groups:
+                    group.owner_count -= 1
+                else:
+                    self.drop_group(group)
+            owner.is_forgotten = True
+            self.size -= RECORD_SIZE
 
 
 class CallSends:
-    """Notes the sends of one call, and finds the equal ones of earlier attempts. Use it in the app's event loop."""
+    """Notes the sends of one call, and finds the equal ones of earlier attempts."""
 
     __slots__ = (
         "_earlier_groups",
@@ -229,7 +237,7 @@ class CallSends:
     def __init__(self, memory: SendMemory, records: Sequence[ConsumerRecord]) -> None:
         self._memory = memory
         self._records = records
-        self._listed: list[tuple[Block | None, Content, StoredSend]] | None = []  # None after `remember`
+        self._listed: list[ListedSend] | None = []  # None after `remember`
         self._listed_bytes = 0
 
     def claim(
@@ -248,31 +256,53 @@ class CallSends:
         """
         block = CURRENT_BLOCK.get()
         content = options, key, value, headers
-        if self._listed is not None:
+        listed = self._listed
+        if listed is not None:
             self._listed_bytes += LISTED_SEND_BYTES + len(key or b"") + len(value or b"")
             for _, header in headers:
                 self._listed_bytes += len(header or b"")
             if self._listed_bytes <= UNDIGESTED_BYTES_MAX:
                 send = StoredSend()
-                self._listed.append((block, content, send))
+                listed.append((block, content, send))
                 return send
             if is_late:  # its records may be done, and then nothing would free the memory
                 return StoredSend()
             self.remember()
         digest = _compute_digest(block, content)
-        send = self._take_earlier(block, digest) or StoredSend()
-        if send.outcome is None:
-            self._drop_sends_of_followers(block)
-        self._memory.add(self._prepare_group(block), digest, send)
+        with self._memory.lock:
+            send = self._take_earlier(block, digest) or StoredSend()
+            if send.outcome is None:
+                self._drop_sends_of_followers(block)
+            self._memory.add(self._prepare_group(block), digest, send)
         return send
 
     def remember(self) -> None:
         """Move the sends so far into the memory, where later ones go, too. Call it if a record must run again."""
-        listed = self._listed
-        if listed is None:
+        with self._memory.lock:
+            listed = self._listed
+            self._listed = None
+            if listed is not None:
+                self._register(listed)
+
+    def end_batch(self, left_offsets: Collection[int]) -> None:
+        """Remember the sends of the records of a batch that are left to do, and forget those that are done."""
+        if self._listed is not None and not left_offsets:
             return
+        self.remember()
+        with self._memory.lock:
+            self._link_followers()
+            # A record that is done has taken its sends out of earlier groups. So the rest of such a group stays for its
+            # records that this call has not had. If there are none, the group is dropped with the record.
+            called_counts = Counter(group for owner in self._owners.values() for group in owner.groups)
+            wider_groups = {group for group, count in called_counts.items() if count < group.owner_count}
+            done_records = [record for record in self._records if record.offset not in left_offsets]
+            self._memory.forget(done_records, kept_groups=wider_groups)
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _register(self, listed: list[ListedSend]) -> None:
+        """Register the records of this call in the memory, with the sends that were only listed so far."""
         memory = self._memory
-        self._listed = None
         self._has_new_shared_send = False
         self._number = memory.number_call()
         self._owners = {record.offset: memory.register(record) for record in self._records}
@@ -281,21 +311,6 @@ class CallSends:
         self._earlier_groups = list(dict.fromkeys(earlier_groups))  # in the order in which a handler needs them
         for block, content, send in listed:
             memory.add(self._prepare_group(block), _compute_digest(block, content), send)
-
-    def end_batch(self, left_offsets: Collection[int]) -> None:
-        """Remember the sends of the records of a batch that are left to do, and forget those that are done."""
-        if self._listed is not None and not left_offsets:
-            return
-        self.remember()
-        self._link_followers()
-        # A record that is done has taken its sends out of earlier groups. So the rest of such a group stays for its
-        # records that this call has not had. If there are none, the group is dropped with the record.
-        called_counts = Counter(group for owner in self._owners.values() for group in owner.groups)
-        wider_groups = {group for group, count in called_counts.items() if count < group.owner_count}
-        done_records = [record for record in self._records if record.offset not in left_offsets]
-        self._memory.forget(done_records, kept_groups=wider_groups)
-
-    # --- inside --------------------------------------------------------------------------------------------------
 
     def _list_owners(self, block: Block | None) -> Collection[RecordSends]:
         """Return the records from which a send may stem: that of its `with record:`, or else all."""

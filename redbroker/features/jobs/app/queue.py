@@ -41,9 +41,10 @@ from redbroker.features.jobs.app.checked_options import (
 from redbroker.features.jobs.app.declaration import FunctionDeclaration
 from redbroker.features.jobs.app.job import OnFailure
 from redbroker.features.jobs.app.job_results import find_result_type
+from redbroker.features.jobs.app.job_uses import note_use
 from redbroker.features.jobs.app.limits.job_keys import build_missing_key_error
 from redbroker.features.jobs.app.plain import build_unsupported_error, prepare_kafka_group
-from redbroker.features.jobs.app.repeated_jobs import note_use, send_unless_stored
+from redbroker.features.jobs.app.repeated_jobs import send_unless_stored
 from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE, log_schedule
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.jobs.app.signature import UnknownCall

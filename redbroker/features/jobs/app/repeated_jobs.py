@@ -7,11 +7,11 @@ handler has cancelled its `unique` key, or has used its handle and it can give n
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakValueDictionary
 
 from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer.validation import encode_record
+from redbroker.features.jobs.app.job_uses import Use, watch_use
 from redbroker.features.jobs.storage.repeated import call_with_retries
 
 if TYPE_CHECKING:
@@ -24,31 +24,12 @@ if TYPE_CHECKING:
 SendJob = Callable[[], Awaitable["SentJob"]]
 
 
-class Use:
-    """Says whether a handler has used the id or the `unique` key of a job since that was sent."""
-
-    __slots__ = ("__weakref__", "has_happened")
-
-    def __init__(self) -> None:
-        self.has_happened = False
-
-
 class EarlierJob(NamedTuple):
     """A job that an attempt has stored: the `outcome` of its `StoredSend`. While it is on its way, that is a task."""
 
     job: SentJob
     cancellation: Use | None
     use_of_handle: Use | None
-
-
-USES = WeakValueDictionary[tuple[str, ...], Use]()
-"""By the id of a job, or by its queue and `unique` key. An entry ends with the last `EarlierJob` that has it."""
-
-
-def note_use(*name: str) -> None:
-    """Within a handler, note that it uses the job with this id, or cancels the one with this queue and `unique` key."""
-    if CURRENT_CALL.get() is not None and (use := USES.pop(name, None)):
-        use.has_happened = True
 
 
 async def send_unless_stored(
@@ -66,7 +47,7 @@ async def send_unless_stored(
     stored = sender.claim((other_options, unique_until), key, value, headers)
     if stored.outcome is not None and (earlier_job := await _find_earlier_job(stored)):
         return earlier_job
-    cancellation = USES.setdefault((queue, options.unique), Use()) if options.unique else None
+    cancellation = watch_use(queue, options.unique) if options.unique else None
     # If the handler is cancelled meanwhile, the job may be stored. Only a task that goes on can find that out.
     sending = sender.calls.start_call(_send_and_note(send, stored, cancellation, has_result=options.keep_ms > 0))
     sending.add_done_callback(lambda _: sending.cancelled() or sending.exception())  # so asyncio does not log it
@@ -83,7 +64,7 @@ async def _send_and_note(send: SendJob, stored: StoredSend, cancellation: Use | 
     finally:
         stored.outcome = None
     if job.is_new:
-        use_of_handle = USES.setdefault((job.id,), Use()) if has_result else None
+        use_of_handle = watch_use(job.id) if has_result else None
         stored.outcome = EarlierJob(job, cancellation, use_of_handle)
     return job
 

@@ -20,7 +20,7 @@ from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.app.awaited_job import AwaitedJob, Gone
 from redbroker.features.jobs.app.duplicates import parse_first_id
 from redbroker.features.jobs.app.job_results import JobError, decode_result, has_succeeded
-from redbroker.features.jobs.app.repeated_jobs import note_use
+from redbroker.features.jobs.app.job_uses import note_use
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, report_poll, report_result_wait
 from redbroker.features.jobs.app.seen_errors import note_error_seen
 from redbroker.features.jobs.app.stores import get_queue_store

@@ -202,6 +202,25 @@ async def test_a_thread_that_sends_after_its_time_limit_counts_for_its_record(va
     assert offsets[:2] == [0, 0]
 
 
+async def test_an_equal_send_through_another_app_is_a_new_event_and_is_stored_once(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    other_app = RedBroker(valkey.url)
+    app.topic("events", partitions=1)
+    offsets = []
+
+    @app.topic("orders", partitions=1).subscribe(group="billing", retry=Retry(backoff_s=0))
+    def bill(order: bytes, ctx: Context) -> None:
+        sending_app = app if ctx.attempt == 1 else other_app
+        offsets.append(sending_app.blocking.send("events", order).offset)
+        if ctx.attempt < 3:
+            raise ValueError
+
+    async with app, other_app:
+        await app.send("orders", b"")
+        await until(lambda: len(offsets) == 3)
+    assert offsets == [0, 1, 1]
+
+
 # --- batches -----------------------------------------------------------------------------------------------------
 
 
