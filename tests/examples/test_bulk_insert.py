@@ -18,7 +18,7 @@ async def test_valid_orders_are_inserted(tmp_path: Path, monkeypatch: pytest.Mon
     orders = [("ann", Order(1, 500)), ("ann", Order(2, -1)), ("bob", Order(3, 700)), ("ann", Order(4, 900))]
     async with app.test() as t:
         for customer, order in orders:
-            await t.send("orders", order, key=customer, partition=0)
+            await bulk_insert.orders.send(order, key=customer, partition=0)
         await t.advance(1)
         assert [(record.offset, type(error)) for record, error in t.failures] == [(1, sqlite3.IntegrityError)]
     with closing(sqlite3.connect(path)) as database:

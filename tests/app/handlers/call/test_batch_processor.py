@@ -57,6 +57,7 @@ async def test_only_the_named_records_are_retried(caplog: pytest.LogCaptureFixtu
             [("k0", b"0", 1, 0), ("k1", b"1", 1, 1), ("k2", b"2", 1, 2), ("k3", b"3", 1, 3)],
             [("k1", b"1", 2, 1), ("k3", b"3", 2, 3)],
         ]
+        assert [type(error) for _, error in t.failures] == [TimeoutError, ZeroDivisionError, ZeroDivisionError]
         [dead] = await t.records("dead")
         assert (dead.key, dead.value) == (b"k3", b"3")
         assert b"1 / (number - 3)" in (dict(dead.headers)["redbroker-traceback"] or b"")
@@ -163,6 +164,31 @@ async def test_each_result_has_the_key_and_the_fate_of_its_record(exactly_once: 
         assert (len(await t.sent("results")), len(await t.sent("dead"))) == (2, 4)
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_a_dead_letter_that_is_refused_holds_back_the_results_of_its_key(
+    valkey: Server, connection: Connection, exactly_once: bool
+) -> None:
+    topics = connection.engine.topics
+    await topics.create("dead", 1, {"max.message.bytes": 100})
+    app = RedBroker(valkey.url)
+    topic = numbers_of(app)
+
+    @topic.subscribe(group="g", batch=3, batch_wait="1s", to="results", dlq="dead", exactly_once=exactly_once)
+    async def handle(numbers: list[int], ctx: BatchContext) -> list[int]:
+        if 0 in numbers:
+            ctx.records[0].fail(ValueError())
+        return numbers
+
+    async with app, reader(connection, "results", isolation_level="read_committed") as results:
+        await asyncio.gather(*(topic.send(number, key=key) for number, key in enumerate("aab")))
+        assert await values(results, 1) == [b"2"]
+        assert await results.getmany(timeout_ms=2_000) == []
+        await topics.configure("dead", {"max.message.bytes": 100_000})
+        assert await values(results, 1) == [b"1"]
+        assert app.health()["subscriptions"][0]["dead"] == 1
+
+
 @pytest.mark.parametrize("plain", [False, True])
 @pytest.mark.parametrize("in_blocks", [False, True])
 async def test_exactly_once_stores_no_send_of_a_failed_record(plain: bool, in_blocks: bool) -> None:
@@ -201,6 +227,7 @@ async def test_exactly_once_stores_no_send_of_a_failed_record(plain: bool, in_bl
         assert await t.sent("results") == [0, 2]
         await t.advance(11)
         assert await t.sent("results") == [0, 2, 1]
+        assert len(t.failures) == 1
         assert app.health()["subscriptions"][0]["handled"] == 3
     assert calls == ([[0, 1, 2], [1]] if in_blocks else [[0, 1, 2], [0, 2], [1]])
 

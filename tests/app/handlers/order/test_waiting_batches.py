@@ -6,7 +6,13 @@ from typing import Any
 
 import pytest
 
-from redbroker import BatchContext, RedBroker, Retry
+from redbroker import BatchContext, Connection, RedBroker, Retry
+from redbroker.admin.key_requests import plan_key_request, request_and_wait
+from redbroker.admin.over_redis import OverRedis
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
+from tests.support.apps import instance_of
+from tests.support.servers import Server
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -14,8 +20,14 @@ pytestmark = pytest.mark.slow
 class Warehouse:
     """A batch handler that stores no number in `refused`. It raises `error` for the call, or fails each of them."""
 
-    def __init__(self, refused: Collection[int], error: type[Exception] | None = ValueError, **options: Any) -> None:
-        self.app = RedBroker("redis://localhost:1")
+    def __init__(
+        self,
+        refused: Collection[int],
+        error: type[Exception] | None = ValueError,
+        url: str = "redis://localhost:1",
+        **options: Any,
+    ) -> None:
+        self.app = RedBroker(url)
         self.refused = refused
         self.error = error
         self.calls: list[list[int]] = []
@@ -139,3 +151,27 @@ async def test_with_limited_attempts_records_without_a_key_go_on(error: type[Exc
         await t.advance(0.5)
         assert t.failures
     assert warehouse.stored == [number for number in range(300) if number != 21]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("error", [ValueError, None])
+async def test_an_operator_tries_records_now_and_gives_up_only_those_that_fail_again(
+    valkey: Server, connection: Connection, error: type[Exception] | None
+) -> None:
+    warehouse = Warehouse(range(8), error, valkey.url, retry=Retry(backoff_s="1h"))
+    cluster = OverRedis(connection.engine, ADMIN_EXTENSIONS)
+
+    async def request(action: Any) -> tuple[int, int, int]:
+        await asyncio.sleep(10)  # until the keys are reported
+        plan = await plan_key_request(cluster, "g", action)
+        progress = await request_and_wait(cluster, "g", plan.request, stall_s=60)
+        return progress["succeeded"], progress["failed"], progress["dead"]
+
+    async with warehouse.app:
+        await warehouse.send(range(8))
+        await until(lambda: instance_of(warehouse.app).handlers[0].executor.waiting_key_count == 8)
+        warehouse.refused = range(2, 8)
+        assert await request("try-now") == (2, 6, 0)
+        warehouse.refused = [4]
+        assert await request("give-up") == (5, 0, 1)
+    assert sorted(warehouse.stored) == [0, 1, 2, 3, 5, 6, 7]
