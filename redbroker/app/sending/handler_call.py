@@ -212,7 +212,7 @@ IS_POOL_WORK = ContextVar("redbroker_is_pool_work", default=False)
 
 
 async def _send_after_transaction[T](send: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """Send outside of the current call. An error would lose the record: nobody waits for this work of a pool."""
+    """Send outside of the current call. An error would lose the record: the handler has not waited for it."""
     warn_once(SENT_AFTER_TRANSACTION)
     with CURRENT_CALL.set(None):
         return await send()

@@ -337,7 +337,7 @@ class CallSends:
         return group
 
     def _link_followers(self) -> None:
-        """Tell each record of the batch which is the next one of its key."""
+        """Link each record of the batch to the next one of its key."""
         latest_by_key: dict[Hashable, RecordSends] = {}
         for record in self._records:
             key = self._memory.choose_key(record)
