@@ -270,9 +270,10 @@ async def test_each_failed_record_of_a_batch_has_its_context(reports: Reports, f
                 if customer != "cid":
                     raise ValueError("the card was declined")
 
-    async with app.test() as t, t.backlog():
-        for customer in CUSTOMERS:
-            await t.send("orders", customer)
+    async with app.test() as t:
+        async with t.backlog():
+            for customer in CUSTOMERS:
+                await t.send("orders", customer)
         assert t.failures
     expected = ["all"] * 3 if fails_all else ["ann", "bob"]
     assert reports.users == expected
@@ -326,9 +327,10 @@ async def test_a_part_of_a_split_batch_has_the_context_of_its_own_call(reports: 
             bind(customer)
             decline_bob(customer)
 
-    async with app.test() as t, t.backlog():
-        for customer in CUSTOMERS:
-            await t.send("orders", customer)
+    async with app.test() as t:
+        async with t.backlog():
+            for customer in CUSTOMERS:
+                await t.send("orders", customer)
         assert t.failures
     check_only_bob(reports, has_hook=False)
 
