@@ -1,7 +1,6 @@
 """The last release takes over a group with a note of done records, and gives it back. Nothing is skipped or doubled."""
 
 import asyncio
-import subprocess
 import sys
 from pathlib import Path
 
@@ -12,24 +11,13 @@ from redbroker.engine.rules.done_records import parse_done
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.system.earlier import waiting_service
-from tests.system.earlier.releases import LAST_RELEASE
-from tests.system.faults.versions import ROOT, find_commit, git
+from tests.system.faults.versions import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 ORDERS = TopicPartition("orders", 0)
 ORDERS_PER_TURN = 100
 NO_BAD_ORDER = 1_000
-
-
-@pytest.fixture(scope="module")
-def old_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the package of the last release, and today's tests."""
-    folder = tmp_path_factory.mktemp("release")
-    archive = git("archive", find_commit(LAST_RELEASE), "redbroker").stdout
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-    (folder / "tests").symlink_to(ROOT / "tests")
-    return folder
 
 
 class Billing:

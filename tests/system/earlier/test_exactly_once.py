@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -12,8 +11,7 @@ from redbroker import Consumer, RedBroker, TopicPartition
 from redbroker.engine.rules.group_position import find_done_end
 from tests.support.servers import Server
 from tests.support.waiting import until
-from tests.system.earlier.releases import LAST_RELEASE
-from tests.system.faults.versions import ROOT, find_commit, git
+from tests.system.faults.versions import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
@@ -32,14 +30,6 @@ async def bill(order: int) -> int:
     return order
 app.run()
 """
-
-
-@pytest.fixture
-def old_folder(tmp_path: Path) -> Path:
-    """A folder with the package of the last release."""
-    archive = git("archive", find_commit(LAST_RELEASE), "redbroker").stdout
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
-    return tmp_path
 
 
 async def run_until_killed(folder: Path, url: str, *, is_broken: bool) -> None:
