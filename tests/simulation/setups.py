@@ -24,6 +24,8 @@ LOG_MASTER = "log-master"
 GROUP_MASTER = "group-master"
 PARTITIONS_MAX = 3
 """No topic of a service has more partitions."""
+ATTEMPTS_MAX = 5
+"""No handler with retry topics has more attempts."""
 
 
 class Layout:
@@ -57,7 +59,7 @@ class Layout:
         host_of_retries = dice.choice(hosts)
         for topic, role in options.topics.items():
             self.topics[topic] = host_of_queue if role in ("jobs", "job-letters") else host_of_outputs
-        for attempt in range(1, options.handler.attempts):
+        for attempt in range(1, ATTEMPTS_MAX):
             self.topics[choose_retry_topic(service, service, attempt)] = host_of_retries
         self.topics[service] = LOG_MASTER
         self.groups = {service: GROUP_MASTER, options.queue: GROUP_MASTER}

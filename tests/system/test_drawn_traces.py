@@ -40,33 +40,43 @@ REST_S = 4.0
 STEPS = 30
 LAST_STEPS = 3
 FAILURE_SHARE = 0.6
+FAILURES_MAX = 2
 TRACES_AT_ONCE = 4
 
 
 @dataclass(frozen=True)
 class Service:
-    """A group or queue, with its own process."""
+    """A group or queue, with its own process. Without `attempts`, a record fails only in its first attempts."""
 
     group: str
     topic: str
-    attempts: int
+    attempts: int | None
     dlq: str | None
     style: str = "plain"
     exactly_once: bool = False
     forwards: bool = False
+    keep_order: bool | None = None
+
+    @property
+    def dead_letter_topic(self) -> str:
+        return self.dlq or f"{self.group}.dlq"
 
 
 def draw_services(draw: random.Random) -> list[Service]:
     def draw_service(group: str, topic: str, *, forwards: bool = False) -> Service:
-        return Service(
+        service = Service(
             group=group,
             topic=topic,
-            attempts=draw.randint(1, 3),
-            dlq=draw.choice([f"{topic}.dlq", f"{topic}.dlq", f"failed-in-{group}"]),
-            style=draw.choice(["plain", "plain", "keep_order", "batch"]),
+            attempts=draw.choice([None, None, 1, 2, 3]),
+            dlq=None,
+            style=draw.choice(["plain", "plain", "plain", "batch"]),
             exactly_once=draw.random() < 0.3,
             forwards=forwards,
         )
+        if service.attempts is None:
+            return service
+        dlq = draw.choice([f"{topic}.dlq", f"{topic}.dlq", f"failed-in-{group}", None])
+        return replace(service, dlq=dlq, keep_order=draw.choice([None, False]))
 
     others = draw.sample(["stock", "eu.shipping"], draw.randint(1, 2))
     return [
@@ -132,7 +142,8 @@ class Shop:
         return value
 
     def _handle(self, service: Service, value: str, attempt: int) -> str | None:
-        if self.draw.random() < FAILURE_SHARE:
+        may_fail = service.attempts is not None or attempt <= FAILURES_MAX
+        if may_fail and self.draw.random() < FAILURE_SHARE:
             error = ValueError(f"failure {next(self.numbers)}")
             self.ledger.fail(value, service.group, error, attempt, is_last=attempt == service.attempts)
             raise error
@@ -151,10 +162,15 @@ class Shop:
             return self._handle(service, value, context.attempt)
 
         async def handle_batch(values: list[str], context: BatchContext) -> None:
+            failed_keys = set()
             for value, record in zip(values, context.records, strict=True):
+                if record.key in failed_keys and service.keep_order is None:
+                    continue  # it waits behind the failed one, and comes again
+                failed_keys.add(record.key)
                 with record:
                     if invoice := self._handle(service, value, record.attempt):
                         await invoices.send(invoice, key=record.key)
+                    failed_keys.remove(record.key)
 
         if service.group == QUEUE:
             self._declare_queue(app).worker()(handle_job)
@@ -164,7 +180,7 @@ class Shop:
         subscribe = partial(
             topic.subscribe,
             group=service.group,
-            retry=Retry(service.attempts, backoff_s=0.1, keep_order=service.style == "keep_order"),
+            retry=Retry(service.attempts, backoff_s=0.1, keep_order=service.keep_order),
             dlq=service.dlq,
             exactly_once=service.exactly_once,
         )
@@ -272,7 +288,7 @@ class Shop:
         repaired_deaths = []
         for group in receivers:
             self.ledger.send_again(read_value(line), group)
-            if self.services[group].dlq == outcome.dead_letter.topic:
+            if self.services[group].dead_letter_topic == outcome.dead_letter.topic:
                 repaired_deaths += works[group].open_deaths
         self.ledger.note_change()
         selection = Selection(frozenset([outcome.dead_letter[1:]]), only_failed_group=not to_all)

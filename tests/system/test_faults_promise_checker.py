@@ -1,12 +1,13 @@
 """The checker of a service's promise rejects wrong histories, and a report or a loss excuses only what it is about."""
 
+import math
 from dataclasses import asdict, fields
 from typing import Any
 
 import pytest
 
 from tests.system.faults.checker import check
-from tests.system.faults.drawn_options import HandlerOptions, JobOptions, draw_service, name_service
+from tests.system.faults.drawn_options import HandlerOptions, JobOptions, choose_key, draw_service, name_service
 from tests.system.faults.drawn_service import DrawnService
 from tests.system.faults.history import History
 
@@ -15,7 +16,8 @@ pytestmark = pytest.mark.slow
 Ops = list[dict[str, Any]]
 A = "s/writer/1"
 B = "s/writer/2"
-ONCE = HandlerOptions(has_results=True, exactly_once=True)
+ONCE = HandlerOptions(has_results=True, exactly_once=True, has_dlq=True)
+SAME_KEY = next(value for number in range(2, 99) if choose_key(value := f"s/writer/{number}") == choose_key(A))
 WITHOUT_DLQ = JobOptions(has_dlq=False)
 LOGS = {
     "records": "s:0",
@@ -38,10 +40,12 @@ def sent(value: str, kind: str = "record", at: float = 0, until: float | None = 
     ]
 
 
-def called(value: str, call: str, outcome: str = "ok", kind: str = "record", at: float = 50, offset: int = 0) -> Ops:
+def called(
+    value: str, call: str, outcome: str = "ok", kind: str = "record", at: float = 50, offset: int = 0, **words: Any
+) -> Ops:
     position = f"{LOGS[f'{kind}s']}:{offset}"
     return [
-        op("service-call", "invoke", at, kind=kind, value=value, call=call, position=position),
+        op("service-call", "invoke", at, kind=kind, value=value, call=call, position=position, **words),
         op("service-call", outcome, at, kind=kind, value=value, call=call),
     ]
 
@@ -94,7 +98,7 @@ def given_up(offset: int, at: float = 50) -> Ops:
 
 def find(ops: Ops, handler: HandlerOptions | None = None, queue: JobOptions | None = None, **logs: list[str]) -> Any:
     """Return the fatal anomalies of a history with these final logs."""
-    options = {"handler": asdict(handler or HandlerOptions()), "jobs": asdict(queue or JobOptions())}
+    options = {"handler": asdict(handler or HandlerOptions(has_dlq=True)), "jobs": asdict(queue or JobOptions())}
     final = [op("service", "ok", name="s", **options)]
     for name, values in logs.items():
         role = name.replace("_", "-")
@@ -329,6 +333,69 @@ def test_a_record_that_its_producer_sends_again_needs_a_report_of_the_first(repo
     assert anomalies == ({} if is_excused else {"effect-doubled": 1})
 
 
+@pytest.mark.parametrize(
+    ("handler", "last_attempt"),
+    [
+        (HandlerOptions(has_dlq=True), 1),
+        (HandlerOptions(has_dlq=True, backoff_s=1), 5),
+        (HandlerOptions(attempts=3, backoff_s=1), 3),
+    ],
+)
+def test_a_record_is_a_dead_letter_after_exactly_its_attempts(handler: HandlerOptions, last_attempt: int) -> None:
+    def find_after(attempt: int) -> Any:
+        return find(sent(A) + called(A, "r#1", "fail", attempt=attempt), handler, records=[A], letters=[A])
+
+    assert find_after(last_attempt - 1) == {"wrong-dead-letter": 1}
+    assert find_after(last_attempt) == {}
+    assert find_after(last_attempt + 1) == {"too-many-attempts": 1}
+
+
+def test_crashes_bury_a_record_only_with_dlq() -> None:
+    assert find(sent(A) + killed(50) * 5, records=[A], letters=[A]) == {}
+    assert find(sent(A) + killed(50) * 4, records=[A], letters=[A]) == {"wrong-dead-letter": 1}
+    for handler in (HandlerOptions(), HandlerOptions(attempts=3, backoff_s=1)):
+        assert find(sent(A) + killed(50) * 5, handler, records=[A], letters=[A]) == {"wrong-dead-letter": 1}
+
+
+def test_a_record_waits_for_the_failed_one_of_its_key() -> None:
+    records = [A, SAME_KEY]
+    ops = called(A, "r#1", "fail") + called(SAME_KEY, "r#2", at=51) + called(A, "r#3", at=52)
+    repeated = ops + called(SAME_KEY, "r#4", at=53)
+    assert find(ops, HandlerOptions(), records=records) == {"out-of-order": 1}
+    assert find(repeated, HandlerOptions(), records=records) == {"out-of-order": 1}
+    assert find(ops, HandlerOptions(batch=3), records=records) == {"out-of-order": 1}
+    assert find(repeated, HandlerOptions(batch=3), records=records) == {}
+    assert find(ops, HandlerOptions(attempts=3, keep_order=False), records=records) == {}
+    assert find([op("service-start", "ok", waits_by_default=False), *ops], HandlerOptions(), records=records) == {}
+
+
+def test_the_results_of_a_key_are_in_order_except_for_repeats() -> None:
+    ops = called(A, "r#1") + called(SAME_KEY, "r#2", at=51)
+    handler = HandlerOptions(has_results=True)
+    first, second = f"{A} r#1", f"{SAME_KEY} r#2"
+    assert find(ops, handler, records=[A, SAME_KEY], results=[first, second, first]) == {}
+    assert find(ops, handler, records=[A, SAME_KEY], results=[second, first, second]) == {"out-of-order": 1}
+
+
+@pytest.mark.parametrize(
+    ("change", "retry", "is_excused"),
+    [
+        ([], {"attempt": 2}, False),
+        (killed(30, "other"), {"attempt": 2}, False),
+        (stopped(50.5, "other"), {"attempt": 2}, True),
+        ([], {"attempt": 2, "by": "other"}, True),
+        ([], {"attempt": 1}, True),
+    ],
+)
+def test_only_a_handover_repeats_an_equal_send_and_only_once(change: Ops, retry: Any, is_excused: bool) -> None:
+    ops = called(A, "r#1", "fail") + change + called(A, "r#2", at=51, **retry)
+    handler = HandlerOptions(sends="same record")
+    assert find(ops, handler, records=[A]) == {"effect-missing": 1}
+    assert find(ops, handler, records=[A], sends=[A]) == {}
+    assert find(ops, handler, records=[A], sends=[A, A]) == ({} if is_excused else {"sent-again": 1})
+    assert find(ops, handler, records=[A], sends=[A, A, A]) == {"sent-again": 1}
+
+
 def test_a_stored_job_needs_a_success_or_a_dead_letter() -> None:
     failed = sent(A, "job") + called(A, "r#1", "fail", "job")
     assert find(failed, jobs=[A]) == {"job-unended": 1}
@@ -371,9 +438,7 @@ def test_a_report_does_not_excuse_a_later_job_with_the_same_position(calls: Ops)
     assert find(ops, queue=WITHOUT_DLQ, jobs=[B]) == {"job-unended": 1}
 
 
-@pytest.mark.parametrize(
-    "text", ["s:0 was truncated at offset 0", "s:0:0 has failed for the last time, so its subscription stops at it."]
-)
+@pytest.mark.parametrize("text", ["s:0 was truncated at offset 0", "s:0:0 has failed 5 times, and its key waits."])
 def test_other_warnings_excuse_nothing(text: str) -> None:
     assert find(sent(A) + logged(text), records=[A]) == {"record-unhandled": 1}
 
@@ -391,6 +456,7 @@ def test_each_option_varies_and_the_sdk_accepts_all_combinations(tmp_path: Any) 
     history.close()
     services = [draw_service(name) for name in names]
     assert services == [draw_service(name) for name in names]
+    assert sum(service.handler.attempts_max == math.inf for service in services) > len(services) / 2
     for options in ([service.handler for service in services], [service.jobs for service in services]):
         for field in fields(options[0]):
             assert len({getattr(drawn, field.name) for drawn in options}) > 1, field.name

@@ -7,9 +7,13 @@ A service has a handler and a queue. `drawn_service.py` runs it, and `promise_ch
                 └──────► NAME.dlq
 """
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Literal
+from zlib import crc32
+
+from tests.system.faults.place import KEYS
 
 Surroundings = Literal["redbroker", "virtual", "kafka"]
 """Where a service runs. Virtual time has no threads, and Apache Kafka has fewer options for jobs."""
@@ -17,28 +21,57 @@ KAFKA_LOCK_S = 15
 """The shortest lock that Apache Kafka accepts."""
 HANDLER_DELAY_S = 0.3
 """The delay of a job that a handler sends."""
+POLICY_CHANCE = 0.3
+"""That a handler says what becomes of a record that fails."""
+MIXED_CHANCE = 0.2
+"""That one which does not has several other options. The rest have at most one of `SINGLE_OPTIONS`."""
+SINGLE_OPTIONS = (
+    {},
+    {"batch": 10},
+    {"exactly_once": True},
+    {"exactly_once": True},
+    {"parallel_by_key": 4},
+    {"has_results": True},
+)
 
 
 @dataclass(frozen=True)
 class HandlerOptions:
-    """The arguments of `subscribe`, and what the handler does."""
+    """The arguments of `subscribe`, and what the handler does. None and False are not passed, except `keep_order`.
+
+    Without `backoff_s`, the handler has no `Retry`. What a call sends has the name of that call, except for
+    `same record`: that is equal in each attempt.
+    """
 
     partitions: int = 1
     is_async: bool = True
     batch: int | None = None
     batch_wait_s: float | None = None
-    parallel_by_key: int = 1
+    parallel_by_key: int | None = None
     concurrency: int | None = None
     timeout_s: float | None = None
-    attempts: int = 1
-    backoff_s: float = 0.1
-    has_dlq: bool = True
+    attempts: int | None = None
+    backoff_s: float | None = None
+    keep_order: bool | None = None
+    has_dlq: bool = False
     has_results: bool = False
-    sends: Literal["nothing", "record", "job", "delayed job"] = "nothing"
-    drain_s: float = 5
+    sends: Literal["nothing", "record", "same record", "job", "delayed job"] = "nothing"
+    drain_s: float | None = None
     exactly_once: bool = False
-    keeps_order: bool = False
     session_timeout_ms: int | None = None
+
+    @property
+    def attempts_max(self) -> float:
+        """After how many failures a record becomes a dead letter, according to the manual."""
+        if self.attempts is not None:
+            return self.attempts
+        if not self.has_dlq:
+            return math.inf
+        return 1 if self.backoff_s is None else 5
+
+    @property
+    def has_retry_topics(self) -> bool:
+        return self.keep_order is False
 
 
 @dataclass(frozen=True)
@@ -90,6 +123,11 @@ def name_service(seed: int, surroundings: Surroundings = "redbroker") -> str:
     return f"{surroundings}-{seed}"
 
 
+def choose_key(value: str) -> str:
+    """Return the key of the record with this value."""
+    return f"key-{crc32(value.encode()) % KEYS}"
+
+
 def draw_service(name: str) -> ServiceOptions:
     """Return the options of the service with this name."""
     surroundings = name.partition("-")[0]
@@ -99,30 +137,54 @@ def draw_service(name: str) -> ServiceOptions:
 
 
 def draw_handler(dice: Random, surroundings: str) -> HandlerOptions:
-    """Draw options that `subscribe` accepts together."""
-    batch = dice.choice([None, None, 3, 10])
-    sends = ["nothing", "record", "job"]
+    """Draw options that `subscribe` accepts together. Most handlers have none for failures, and at most one other."""
+    sends = ["record", "same record", "same record", "job"]
     if surroundings != "kafka":
         sends.append("delayed job")
-    return HandlerOptions(
+    handler = HandlerOptions(
         partitions=dice.choice([1, 2, 3]),
         is_async=dice.random() < 0.7 or surroundings == "virtual",
-        batch=batch,
-        batch_wait_s=dice.choice([None, 0.2]) if batch else None,
-        parallel_by_key=1 if batch else dice.choice([1, 4]),
-        concurrency=dice.choice([None, None, 1, 3]),
-        timeout_s=dice.choice([None, 2]),
-        attempts=dice.choice([1, 2, 3, 4]),
-        backoff_s=dice.choice([0.05, 0.5]),
-        has_dlq=dice.random() < 0.8,
-        has_results=dice.random() < 0.7,
         sends=dice.choice(sends),
-        drain_s=dice.choice([0.05, 5]),
-        exactly_once=dice.random() < 0.5,
-        keeps_order=not batch and dice.random() < 0.4,
         # With the default, the partitions of a killed process rest during most faults. Kafka's brokers set it.
         session_timeout_ms=None if surroundings == "kafka" else dice.choice([6_000, 6_000, 6_000, None]),
     )
+    if dice.random() < POLICY_CHANCE:
+        return draw_policy(dice, draw_mixed_options(dice, handler))
+    if dice.random() < MIXED_CHANCE:
+        return draw_mixed_options(dice, handler)
+    return replace(handler, **dice.choice(SINGLE_OPTIONS))
+
+
+def draw_mixed_options(dice: Random, handler: HandlerOptions) -> HandlerOptions:
+    """Add a combination of the options that are not about failures."""
+    batch = dice.choice([None, None, 3, 10])
+    return replace(
+        handler,
+        batch=batch,
+        batch_wait_s=dice.choice([None, 0.2]) if batch else None,
+        parallel_by_key=None if batch else dice.choice([None, 4]),
+        concurrency=dice.choice([None, None, 1, 3]),
+        timeout_s=dice.choice([None, 2]),
+        has_results=dice.random() < 0.7,
+        sends="nothing" if dice.random() < 0.2 else handler.sends,
+        drain_s=dice.choice([0.05, 5]),
+        exactly_once=dice.random() < 0.5,
+    )
+
+
+def draw_policy(dice: Random, handler: HandlerOptions) -> HandlerOptions:
+    """Add `dlq`, a `Retry`, or both."""
+    if dice.random() < 0.15:
+        return replace(handler, has_dlq=True)
+    handler = replace(
+        handler,
+        attempts=dice.choice([None, 1, 2, 3, 4]),
+        backoff_s=dice.choice([0.05, 0.5]),
+        has_dlq=dice.random() < 0.5,
+    )
+    if handler.attempts_max == math.inf:
+        return handler
+    return replace(handler, keep_order=dice.choice([None, None, True, False, False]))
 
 
 def draw_jobs(dice: Random, surroundings: str) -> JobOptions:

@@ -6,6 +6,7 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import random
 import re
 import time
@@ -15,23 +16,24 @@ from typing import Any
 from zlib import crc32
 
 from redbroker import Admin, BatchContext, Consumer, Context, Job, KafkaError, RedBroker, Retry, TopicPartition
-from tests.system.faults.drawn_options import HANDLER_DELAY_S, draw_service
+from tests.support.any_release import WAITS_BY_DEFAULT
+from tests.system.faults.drawn_options import HANDLER_DELAY_S, HandlerOptions, choose_key, draw_service
 from tests.system.faults.history import History
-from tests.system.faults.place import DELIVERY_S, IN_FLIGHT_MAX, KEYS, RETRY_S, Place
+from tests.system.faults.place import DELIVERY_S, IN_FLIGHT_MAX, RETRY_S, Place
 
 VALUE = re.compile(rb"[\w.-]+/[\w.-]+/\d+( [\w.-]+#\d+)?")
 """A value, `service/writer/number`. If a handler has sent it, the name of that call follows."""
 JOB_EVERY = 3
 """The writer sends two records and then a job."""
 POISON_EVERY = 25
-"""One of so many values fails at every attempt, unless that would stop the subscription for ever."""
+"""One of so many values fails at every attempt. If those are unlimited, it fails at the first `FAILURES_MAX`."""
+FAILURES_MAX = 2
 FAILURE_CHANCE = 0.1
-STOP_CHANCE = 0.005
-"""That the last attempt fails although there is no dead-letter topic. The app then starts the subscription again."""
 HANG_CHANCE = 0.005
 """That a call lasts for longer than its `timeout_s`."""
 WORK_S = (0, 0, 0.01, 0.05, 0.3)
 UNIQUE_KEYS = 4
+RETRY_TOPICS_MAX = 20
 IDLE_S = 5.0
 """After this time without a call, all work is done."""
 
@@ -63,38 +65,35 @@ class DrawnService:
     def _subscribe(self) -> None:
         name = self.options.name
         handler = self.options.handler
-        arguments: dict[str, Any] = {"parallel_by_key": handler.parallel_by_key}
         function: Callable[..., Any] = self._handle if handler.is_async else self._handle_in_thread
         if handler.batch:
-            arguments = {"batch": handler.batch, "batch_wait": handler.batch_wait_s}
             function = self._handle_batch if handler.is_async else self._handle_batch_in_thread
-        if handler.session_timeout_ms is not None:
-            arguments["session_timeout_ms"] = handler.session_timeout_ms
-        retry = Retry(attempts=handler.attempts, backoff_s=handler.backoff_s, keep_order=handler.keeps_order)
-        subscribe = self.records.subscribe(
-            group=name,
+        options = drop_unset(
+            batch=handler.batch,
+            batch_wait=handler.batch_wait_s,
+            parallel_by_key=handler.parallel_by_key,
             concurrency=handler.concurrency,
             timeout_s=handler.timeout_s,
-            retry=retry,
-            dlq=f"{name}.dlq" if handler.has_dlq else None,
             to=f"{name}.results" if handler.has_results else None,
             drain_s=handler.drain_s,
-            exactly_once=handler.exactly_once,
-            **arguments,
+            exactly_once=handler.exactly_once or None,
+            session_timeout_ms=handler.session_timeout_ms,
         )
+        choose = choose_failure_options if WAITS_BY_DEFAULT else spell_out_failure_options
+        subscribe = self.records.subscribe(group=name, **options, **choose(handler, f"{name}.dlq"))
         subscribe(function)
 
     async def _handle(self, value: str, ctx: Context) -> str:
         with self._record_call(value, ctx) as output:
             if self.options.handler.sends != "nothing":
-                await self._choose_sender().send(output)
+                await self._choose_sender().send(self._choose_event(value, output))
             await asyncio.sleep(draw_work_s(self.options.handler.timeout_s))
         return output
 
     def _handle_in_thread(self, value: str, ctx: Context) -> str:
         with self._record_call(value, ctx) as output:
             if self.options.handler.sends != "nothing":
-                self._choose_sender().send_blocking(output)
+                self._choose_sender().send_blocking(self._choose_event(value, output))
             time.sleep(draw_work_s(self.options.handler.timeout_s))
         return output
 
@@ -114,17 +113,18 @@ class DrawnService:
 
     def _choose_sender(self) -> Sender:
         """Return what sends the handler's output."""
-        if self.options.handler.sends == "record":
+        if self.options.handler.sends in ("record", "same record"):
             return Sender(self._sends)
         if self.options.handler.sends == "job":
             return self.sender_of_jobs()
         return self.sender_of_jobs(delay=HANDLER_DELAY_S)
 
+    def _choose_event(self, value: str, output: str) -> str:
+        return value if self.options.handler.sends == "same record" else output
+
     def _record_call(self, value: str, ctx: Context) -> contextlib.AbstractContextManager[str]:
-        handler = self.options.handler
-        would_stop = ctx.attempt == handler.attempts and not handler.has_dlq
-        chance = STOP_CHANCE if would_stop else FAILURE_CHANCE
-        fails = random.random() < chance or (is_poison(value) and not would_stop)
+        may_fail = ctx.attempt <= FAILURES_MAX or self.options.handler.attempts_max < math.inf
+        fails = may_fail and (random.random() < FAILURE_CHANCE or is_poison(value))
         return self._call("record", value, ctx, fails=fails)
 
     # --- the queue -----------------------------------------------------------------------------------------------
@@ -201,6 +201,27 @@ class Sender:
         return self._target.blocking.send(value, **self._options)
 
 
+def choose_failure_options(handler: HandlerOptions, dlq: str) -> dict[str, Any]:
+    """Return `retry` and `dlq`, each only if it is drawn."""
+    retry_arguments = drop_unset(attempts=handler.attempts, backoff_s=handler.backoff_s, keep_order=handler.keep_order)
+    return drop_unset(retry=Retry(**retry_arguments) if retry_arguments else None, dlq=dlq if handler.has_dlq else None)
+
+
+def spell_out_failure_options(handler: HandlerOptions, dlq: str) -> dict[str, Any]:
+    """Return the options with which 0.12.0 does about the same. Its batches cannot wait in their place."""
+    keep_order = not handler.has_retry_topics and not handler.batch
+    attempts = handler.attempts_max
+    if attempts == math.inf:
+        attempts = None if keep_order else RETRY_TOPICS_MAX
+    options = {"retry": Retry(attempts, backoff_s=handler.backoff_s or 1, keep_order=keep_order)}
+    return options | drop_unset(dlq=dlq if handler.attempts_max < math.inf else None)
+
+
+def drop_unset(**arguments: Any) -> dict[str, Any]:
+    """Return the arguments that are not None."""
+    return {name: value for name, value in arguments.items() if value is not None}
+
+
 def is_poison(value: str) -> bool:
     """Return whether every attempt at a value fails."""
     return crc32(value.encode()) % POISON_EVERY == 0
@@ -220,7 +241,7 @@ async def service_runs(place: Place) -> None:
     """Handle records and jobs until the end of the run, and then those that are left."""
     service = DrawnService(place.topic, place.url, place.history)
     async with started(place, lambda: service.app) as is_running:
-        place.history.add("service-start", "ok" if is_running else "fail")
+        place.history.add("service-start", "ok" if is_running else "fail", waits_by_default=WAITS_BY_DEFAULT)
         await place.stopped()
         while is_running and not place.replaced and time.monotonic() < service.last_call_s + IDLE_S:  # noqa: ASYNC110
             await asyncio.sleep(RETRY_S)
@@ -265,7 +286,7 @@ async def send(service: DrawnService, history: History, kind: str, value: str) -
     history.add("service-send", "invoke", kind=kind, value=value, **options)
     try:
         if kind == "record":
-            await service.records.send(value, key=f"key-{crc32(value.encode()) % KEYS}")
+            await service.records.send(value, key=choose_key(value))
             is_stored = True
         else:
             job = await service.sender_of_jobs(**options).send(value)

@@ -10,17 +10,24 @@ that is stored has ended. Or the service has reported why not.
 | effect-missing | a call has succeeded, but its result, or the record or job that it has sent, is not there |
 | effect-doubled | with `exactly_once`: a record has an effect twice, or an effect and a dead letter |
 | effect-of-failure | a result of a call that has not succeeded; with `exactly_once`, also what such a call has sent |
+| sent-again | a retry has stored a record that equals one of an earlier attempt, and no handover explains it |
+| out-of-order | a call or a result has passed an earlier record of its key, which is no dead letter |
+| wrong-dead-letter | a record is one before its last attempt, and no crashes explain it |
+| too-many-attempts | a record is beyond its last attempt |
 | job-unended | no call has succeeded for a stored job, and it is no dead letter |
 | nothing-checked | the history has no final logs of a service, or they have no record |
 
 It reads these lines of the history. A value is `service/writer/number`, and an output is a value and the name of the
-call that has sent it.
+call that has sent it. With `sends="same record"`, the handler sends only the value.
 
     {"f": "service-send", "type": "invoke" | "ok" | "fail" | "info", "kind": "record" | "job", "value": v}
     {"f": "service-call", "type": "invoke" | "ok" | "fail", "kind": …, "value": v, "call": "runs-0#7", "attempt": 1}
     {"f": "log", "type": "info", "level": "error", "text": "…"}
     {"f": "service", "type": "ok", "name": …, "handler": {…}, "jobs": {…}}
     {"f": "service-log", "type": "ok", "service": …, "role": "records", "log": "t:0", "records": [[offset, v], …]}
+
+The order and the equal sends are not checked with `keep_order=False`, or if a process has run 0.12.0. Neither are they
+after a loss of the storage, which gives records other offsets.
 
 A job without a dead-letter topic has also ended if the log says that it has failed for the last time.
 
@@ -43,6 +50,7 @@ Without a report, only the cases pass that `details/durability.md` lists as not 
 - A delayed job was due before the storage went down, and no call of it had begun.
 """
 
+import itertools
 import math
 import re
 from collections import Counter, defaultdict
@@ -50,13 +58,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from tests.system.faults.drawn_options import HANDLER_DELAY_S, HandlerOptions, JobOptions, ServiceOptions
-from tests.system.faults.loss_reports import Loss, LossReports, LostRecord
+from tests.system.faults.drawn_options import HANDLER_DELAY_S, HandlerOptions, JobOptions, ServiceOptions, choose_key
+from tests.system.faults.loss_reports import REMOVED, Loss, LossReports, LostRecord
 from tests.system.faults.verdict import Verdict
 
 GIVEN_UP = re.compile(r"(?:^|\s)(\S+:\d+:\d+) failed for the last time\. To keep such jobs")
 STORED_WITHIN_S = 10.0
 """What a call has sent, and its commit, are stored so long after its end at the latest, unless the storage is down."""
+ANY_CALL = ""
+"""The sender of an output that does not name its call."""
+REBALANCE_S = 5.0
+"""For so long after a process has come or gone, partitions may still change hands."""
+DELIVERY_LIMIT = 5
+"""With `dlq=`, a record becomes a dead letter after so many crashes."""
 
 
 @dataclass
@@ -66,6 +80,7 @@ class Span:
     process: str
     position: str
     began_s: float
+    attempt: int = 1
     ended_s: float = math.inf
     outcome: str = "invoke"
 
@@ -99,6 +114,10 @@ class PromiseChecker:
         self._reports = LossReports()
         self._logs: dict[tuple[str, str], list[tuple[str, str]]] = defaultdict(list)
         """The position and the value of each final record, by service and role."""
+        self._has_old_release = False
+        self._starts_and_stops_s: list[float] = []
+        self._crashes_s: list[float] = []
+        """When a process was killed, or has learnt that its group has removed it."""
 
     def add(self, op: dict[str, Any]) -> None:
         """Remember an operation."""
@@ -110,6 +129,13 @@ class PromiseChecker:
                 note_span(self._calls[op["kind"]][op["value"]], op["call"], op)
                 if op["type"] == "invoke":
                     self._last_called[op["position"]] = op["value"]
+            case "service-start" | "close":
+                self._starts_and_stops_s.append(op["at"])
+                self._has_old_release |= not op.get("waits_by_default", True)
+            case "killed":
+                self._crashes_s.append(op["at"])
+            case "log" if REMOVED.search(op["text"]):
+                self._crashes_s.append(op["at"])
             case "log" if report := GIVEN_UP.search(op["text"]):
                 self._note_report(report[1], op["at"])
             case "service":
@@ -128,6 +154,11 @@ class PromiseChecker:
         for service in self._services:
             self._check_sends(service)
             self._check_records(service)
+            self._check_attempts(service)
+            if not (service.handler.has_retry_topics or self._has_old_release or self._reports.losses):
+                self._check_order_of_calls(service)
+                self._check_order_of_outputs(service)
+                self._check_equal_sends(service)
             self._check_jobs(service)
 
     # --- records -------------------------------------------------------------------------------------------------
@@ -160,7 +191,7 @@ class PromiseChecker:
                     is_excused = self._is_missing_excused(service, value, topic)
                     self._verdict.add("effect-missing", not is_excused, f"{story}, nothing in {topic}")
                 must_succeed = service.handler.exactly_once or topic.endswith(".results")
-                if must_succeed and not set(names) <= set(successes):
+                if must_succeed and not set(names) <= {*successes, ANY_CALL}:
                     self._verdict.add("effect-of-failure", True, f"{story}, {names} in {topic}")
             ends = letters[value] + max(map(len, senders.values()), default=0)
             if service.handler.exactly_once and ends > copies[value]:
@@ -173,7 +204,7 @@ class PromiseChecker:
         roles = {}
         if service.handler.has_results:
             roles[f"{service.name}.results"] = "results"
-        if service.handler.sends == "record":
+        if service.handler.sends in ("record", "same record"):
             roles[f"{service.name}.sends"] = "sends"
         elif service.handler.sends != "nothing":
             roles[service.queue] = "jobs"
@@ -193,6 +224,8 @@ class PromiseChecker:
                 is_copy = record.topic == f"{service.name}.dlq" or is_retry_topic(record.topic, service)
                 if is_copy:
                     writers = list_failed_calls(calls.values(), loss)
+                elif record.topic == topic and record.value == value:
+                    writers = [call for call in calls.values() if call.meets(loss, STORED_WITHIN_S)]
                 elif record.topic == topic:
                     writers = [calls[record.value.partition(" ")[2]]]
                 else:
@@ -292,6 +325,83 @@ class PromiseChecker:
                     return True
         return False
 
+    # --- retries -------------------------------------------------------------------------------------------------
+
+    def _check_attempts(self, service: ServiceOptions) -> None:
+        handler = service.handler
+        letters = {value for _, value in self._logs[service.name, "letters"]}
+        for _, value in self._logs[service.name, "records"]:
+            calls = self._calls["record"][value]
+            last_attempt = max((call.attempt for call in calls.values()), default=0)
+            if last_attempt > handler.attempts_max:
+                self._verdict.add("too-many-attempts", True, f"{value}: {describe_calls(calls)}")
+            if (
+                value in letters
+                and last_attempt < handler.attempts_max
+                and not self._may_be_buried_early(service, value)
+            ):
+                self._verdict.add("wrong-dead-letter", True, f"{value}: {describe_calls(calls)}")
+
+    def _may_be_buried_early(self, service: ServiceOptions, value: str) -> bool:
+        """Return whether a record can be a dead letter although the history lacks its last attempt."""
+        handler = service.handler
+        if handler.attempts_max == math.inf:
+            return False
+        if handler.batch and handler.timeout_s:  # the batch can time out before it gets to this record
+            return True
+        has_delivery_limit = handler.has_dlq or self._has_old_release
+        crash_count = sum(at_s > self._sends["record"][value].began_s for at_s in self._crashes_s)
+        return has_delivery_limit and crash_count >= DELIVERY_LIMIT
+
+    def _list_values_by_key(self, service: ServiceOptions) -> list[list[str]]:
+        """Return for each key the values that are no dead letters, in the order of their log."""
+        letters = {value for _, value in self._logs[service.name, "letters"]}
+        values_by_key = defaultdict(list)
+        for _, value in self._logs[service.name, "records"]:
+            if value not in letters:
+                values_by_key[choose_key(value)].append(value)
+        return list(values_by_key.values())
+
+    def _check_order_of_calls(self, service: ServiceOptions) -> None:
+        """A record is called after the one before it has succeeded. A batch can also have it earlier, but not only."""
+        for values in self._list_values_by_key(service):
+            for earlier, later in itertools.pairwise(values):
+                earlier_calls = self._calls["record"][earlier].values()
+                later_calls = self._calls["record"][later]
+                done_s = min((call.ended_s for call in earlier_calls if call.outcome == "ok"), default=-math.inf)
+                pick = max if service.handler.batch else min
+                if pick((call.began_s for call in later_calls.values()), default=math.inf) < done_s:
+                    story = f"{later}: {describe_calls(later_calls)}, but {earlier} is done at {done_s:.2f}"
+                    self._verdict.add("out-of-order", True, story)
+
+    def _check_order_of_outputs(self, service: ServiceOptions) -> None:
+        """Without their repeats, the results and the sent records of a key are in the order of one sequential run."""
+        for role in ("results", "sends"):
+            indexes: dict[str, int] = {}
+            for index, (_, output) in enumerate(self._logs[service.name, role]):
+                indexes.setdefault(output.partition(" ")[0], index)
+            for values in self._list_values_by_key(service):
+                for earlier, later in itertools.pairwise(value for value in values if value in indexes):
+                    if indexes[later] < indexes[earlier]:
+                        self._verdict.add("out-of-order", True, f"{later} is before {earlier} in the {role}")
+
+    def _check_equal_sends(self, service: ServiceOptions) -> None:
+        """Each call may store its record, unless it is the next attempt in a process that has kept the partition."""
+        if service.handler.sends != "same record":
+            return
+        for value, count in Counter(value for _, value in self._logs[service.name, "sends"]).items():
+            calls = self._calls["record"][value]
+            retry_count = sum(itertools.starmap(self._is_plain_retry, itertools.pairwise(calls.values())))
+            self._verdict.counts["service retries with equal sends"] += retry_count
+            if count > len(calls) - retry_count:
+                self._verdict.add("sent-again", True, f"{value} is stored {count} times: {describe_calls(calls)}")
+
+    def _is_plain_retry(self, call: Span, next_call: Span) -> bool:
+        if call.process != next_call.process or next_call.attempt != call.attempt + 1:
+            return False
+        changes_s = self._starts_and_stops_s + self._crashes_s
+        return not any(call.began_s - REBALANCE_S < at_s < next_call.began_s for at_s in changes_s)
+
     # --- jobs ----------------------------------------------------------------------------------------------------
 
     def _note_report(self, position: str, at_s: float) -> None:
@@ -364,7 +474,7 @@ def name_next_retry_topic(topic: str, service: ServiceOptions) -> str:
 def note_span(spans: dict[str, Span], name: str, op: dict[str, Any]) -> None:
     """Begin or end the span with this name."""
     if op["type"] == "invoke":
-        spans[name] = Span(op["by"], op.get("position", ""), op["at"])
+        spans[name] = Span(op["by"], op.get("position", ""), op["at"], op.get("attempt", 1))
     else:
         spans[name].ended_s = op["at"]
         spans[name].outcome = op["type"]

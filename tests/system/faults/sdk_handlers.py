@@ -1,6 +1,6 @@
-"""An app with a handler that sometimes fails: it retries records, and copies those without success to another topic.
+"""An app with a handler that sometimes fails: its records go through retry topics, and then become dead letters.
 
-It uses only what the first version of RedBroker had. `handler_checker.py` compares what it has handled.
+It uses only what 0.12.0 has. `handler_checker.py` compares what it has handled.
 """
 
 import asyncio
@@ -38,8 +38,9 @@ async def sdk_handlers(place: Place) -> None:
     app = RedBroker(place.url, replicas=1)
     tasks = app.topic(TASKS, value=bytes, partitions=place.partitions)
     last = time.monotonic()
+    retry = Retry(attempts=HANDLER_ATTEMPTS, backoff_s=0.2, keep_order=False)
 
-    @tasks.subscribe(group=TASKS, parallel_by_key=4, retry=Retry(attempts=HANDLER_ATTEMPTS, backoff_s=0.2), dlq=BURIED)
+    @tasks.subscribe(group=TASKS, parallel_by_key=4, retry=retry, dlq=BURIED)
     async def handle(stored: bytes, ctx: Context) -> None:
         nonlocal last
         last, value = time.monotonic(), value_of(stored)

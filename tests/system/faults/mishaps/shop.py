@@ -19,6 +19,7 @@ from typing import Any, Literal
 
 from examples.services.shared import Declined, Paid, Placed
 from redbroker import Context, Job, RedBroker, Retry
+from tests.support.any_release import WAITS_BY_DEFAULT
 from tests.system.faults.history import History
 from tests.system.faults.mishaps.databases import DRIVERS, Change
 
@@ -100,12 +101,14 @@ class Service:
         self.fees = declare_fees(deployment.fee_types)
         self.orders = self.app.topic("orders", key=str, value=reduce(or_, self.fees, Placed), partitions=PARTITIONS)
         self.payments = self.app.topic("payments", key=str, value=Paid | Declined, partitions=PARTITIONS)
-        self.options = {
-            "parallel_by_key": 16,
-            "retry": Retry(attempts=5),
-            "dlq": f"{deployment.service}.dlq",
-            "formerly": deployment.former_group,
-        }
+        self.options: dict[str, Any] = {"formerly": deployment.former_group}
+        if not WAITS_BY_DEFAULT:
+            self.options["retry"] = Retry(attempts=None, keep_order=True)
+
+    def limit_attempts(self, **arguments: Any) -> None:
+        """Let a bad order become a dead letter, without holding up the good ones of its customer."""
+        retry = Retry(attempts=5, keep_order=False, **arguments)
+        self.options |= {"retry": retry, "dlq": f"{self.deployment.service}.dlq", "parallel_by_key": 16}
 
     def note_call(self, order: int, ctx: Context) -> None:
         log = f"{ctx.record.topic}:{ctx.record.partition}"
@@ -142,8 +145,6 @@ def run_orders(service: Service) -> None:
             changes.append(Change("charged", order, service.orders, service.fees[-1](order), key))
         await service.database.commit(changes)
 
-    service.options["retry"] = Retry(attempts=None, keep_order=True)
-
     @service.payments.subscribe(group=service.deployment.group, inbox=service.inbox, **service.options)
     @service.database.build_handler
     def note(event: Paid | Declined, ctx: Context) -> list[Change]:
@@ -162,6 +163,7 @@ def run_orders(service: Service) -> None:
 
 def run_billing(service: Service) -> None:
     """Bill each order and each fee, with a handler for each type."""
+    service.limit_attempts()
     billing = service.orders.group(service.deployment.group, inbox=service.inbox, **service.options)
 
     @billing.on(Placed)
@@ -216,13 +218,13 @@ def run_shipping(service: Service) -> None:
         return [Change("shipped", event.order, print_label, event.order)]
 
     handler = service.database.build_handler(ship, has_inbox=False)
-    service.payments.subscribe(group=service.deployment.group, **service.options)(handler)
+    service.payments.subscribe(group=service.deployment.group, parallel_by_key=16, **service.options)(handler)
     service.run()
 
 
 def run_mails(service: Service) -> None:
     """Write to each customer, through a mail server that can be away."""
-    service.options["retry"] = Retry(attempts=5, outage_on=(ConnectionError,))
+    service.limit_attempts(outage_on=(ConnectionError,))
 
     @service.payments.subscribe(group=service.deployment.group, inbox=service.inbox, **service.options)
     @service.database.build_handler

@@ -185,7 +185,7 @@ class Stage:
     def read_dead_letters(self) -> dict[str, list[int]]:
         """Return the orders in each dead-letter topic."""
         orders_by_topic = {}
-        for name in (*PROCESSES, "labels"):
+        for name in ("billing", "mails", "labels"):  # the others have no limit of attempts
             output = self.run_command("consume", f"{name}.dlq")
             assert output.returncode == 0, output.stderr
             values = map(json.loads, output.stdout.splitlines())
