@@ -1,16 +1,17 @@
-"""Runs a program with the real SDK and scripts: its sender, its readers, its restarts and its cuts."""
+"""Runs a program with the real SDK and scripts: its sender, its readers, its restarts and its crashes."""
 
 import asyncio
+import contextlib
 import itertools
 import json
 import time
 from typing import Any
 
-from redbroker import Consumer, RedBroker
+from redbroker import Admin, Consumer, KafkaError, RedBroker
 from tests.simulation.failing.checker import BACKOFF_MAX_S
 from tests.simulation.failing.history import FailingHistory
 from tests.simulation.failing.program import BEGIN_S, Disturbance, Program
-from tests.simulation.failing.service import DEAD_LETTERS, RESULTS, Webhooks
+from tests.simulation.failing.service import DEAD_LETTERS, INVOICES, OWN_DEAD_LETTERS, RESULTS, Webhooks
 from tests.simulation.limits.base_run import BaseRun, wait_until
 from tests.simulation.limits.history import Fault
 from tests.simulation.processes import Process
@@ -18,6 +19,7 @@ from tests.simulation.world import URL
 from tests.system.faults.list_checker import STANDSTILL_S
 
 QUIET_S = 10
+LOOK_INTERVAL_S = 2
 
 
 class FailingRun(BaseRun):
@@ -37,7 +39,7 @@ class FailingRun(BaseRun):
         sender = Webhooks(URL, "main", self._program, history)
         for _ in range(self._program.processes):
             await self._add_service()
-        self._start_task(self._create_process("reader"), self._read_outputs())
+        self._start_readers()
         await asyncio.sleep(QUIET_S)
         async with sender.app.sending():
             self._began_s = time.monotonic()
@@ -60,16 +62,26 @@ class FailingRun(BaseRun):
             await self._sleep_until(at_s)
             await asyncio.gather(*map(sender.send, numbers))
 
-    async def _read_outputs(self) -> None:
-        times_by_topic = {DEAD_LETTERS: self.history.dead_letters_s}
-        if self._program.has_results:
-            times_by_topic[RESULTS] = self.history.results_s
+    def _start_readers(self) -> None:
+        program = self._program
+        history = self.history
+        reader = self._create_process("reader")
+        letters_topic = DEAD_LETTERS if program.has("dlq", "jobs") else OWN_DEAD_LETTERS
+        self._start_task(reader, self._read_output(letters_topic, history.dead_letters_s))
+        if program.has_results:
+            self._start_task(reader, self._read_output(RESULTS, history.results_s))
+        if program.sends:
+            self._start_task(reader, self._read_output(INVOICES, history.invoices_s))
+
+    async def _read_output(self, topic: str, times_s: dict[int, list[float]]) -> None:
+        await wait_for_topic(topic)
         settings = {"auto_offset_reset": "earliest", "isolation_level": "read_committed"}
-        async with Consumer(*times_by_topic, storage=URL, **settings) as consumer:
+        async with Consumer(topic, storage=URL, **settings) as consumer:
             async for record in consumer:
                 value = json.loads(record.value)
                 number = value.get("arguments", value)["number"]
-                times_by_topic[record.topic][number].append(time.monotonic())
+                times_s[number].append(time.monotonic())
+                self.history.numbers_by_topic[topic].append(number)
 
     async def _wait_for_outcomes(self) -> None:
         for _ in range(2 * BACKOFF_MAX_S // QUIET_S):
@@ -79,7 +91,7 @@ class FailingRun(BaseRun):
             if len(ended) == len(self._program.jobs):
                 return
 
-    # --- restarts and cuts ---------------------------------------------------------------------------------------
+    # --- restarts and crashes ------------------------------------------------------------------------------------
 
     async def _add_service(self) -> None:
         self._services.append(await self._start_service(through_worker=False))
@@ -106,6 +118,10 @@ class FailingRun(BaseRun):
                 await self._stop_oldest_service()
                 await asyncio.sleep(disturbance.duration_s)
                 await self._add_service()
+            case "kill":
+                self._kill(self._services.pop(0).process)
+                await asyncio.sleep(disturbance.duration_s)
+                await self._add_service()
             case "cut":
                 await self._cut_off(process, disturbance.duration_s)
             case "outage":
@@ -114,3 +130,13 @@ class FailingRun(BaseRun):
                 self.history.has_outage = False
             case "redis":
                 await self._stop_redis(disturbance.duration_s)
+
+
+async def wait_for_topic(topic: str) -> None:
+    """Wait until a topic exists. That of a group's own dead letters is created when it is first needed."""
+    async with Admin(URL) as admin:
+        while True:
+            with contextlib.suppress(KafkaError):  # Redis is away
+                if topic in await admin.list_topics():
+                    return
+            await asyncio.sleep(LOOK_INTERVAL_S)

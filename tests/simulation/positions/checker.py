@@ -7,7 +7,7 @@
 | not-skipped | a record was handled that a seek has passed, or that is older than a group with `latest` |
 | out-of-order | a record has passed an earlier one of its key |
 | held-up | the service has settled, and a good record is open that waits for no other one |
-| wrong-dead-letter | a record is one that has never failed by itself, or that has `attempts=None` |
+| wrong-dead-letter | a record is one that has never failed by itself |
 | too-many-calls | the search for the rows that are refused has cost too much |
 | wrong-due | a view counts other records as due than those that are open |
 | wrong-age | the wait that a view shows is not that of the oldest open record |

@@ -4,16 +4,17 @@ from dataclasses import dataclass, replace
 from random import Random
 
 KINDS = (
-    "attempts=None",
-    "attempts=None parallel_by_key",
-    "attempts=None exactly_once",
-    "attempts=None parallel_by_key to",
-    "attempts=None events",
-    "batch exactly_once",
-    "attempts=None parallel_by_key exactly_once",
+    "plain",
     "parallel_by_key",
-    "batch",
+    "exactly_once",
+    "parallel_by_key to",
+    "events",
+    "batch exactly_once keep_order=False",
+    "parallel_by_key exactly_once",
+    "parallel_by_key keep_order=False",
+    "batch keep_order=False",
 )
+"""The options of a handler. With `keep_order=False`, it has `dlq`, too. In two of three rounds, a batch has neither."""
 THEMES = ("seek", "expire", "add partitions", "disturb", "fix")
 SIZES = ("small", "scattered")
 COMBINATIONS = len(KINDS) * len(THEMES) * len(SIZES)
@@ -86,7 +87,7 @@ class Program:
     @property
     def has_retry_topics(self) -> bool:
         """Whether a record that fails leaves its partition, instead of waiting in it."""
-        return not self.has("attempts=None")
+        return self.has("keep_order=False")
 
     @property
     def has_results(self) -> bool:
@@ -96,17 +97,21 @@ class Program:
 def draw_position_program(seed: int) -> Program:
     dice = Random(f"positions {seed}")
     kind = KINDS[seed % len(KINDS)]
+    if "batch" in kind and seed // len(KINDS) % 3:
+        kind = kind.removesuffix(" keep_order=False")
+    waits_in_place = "keep_order=False" not in kind
     theme = THEMES[seed % len(THEMES)]
     size = SIZES[seed % len(SIZES)]
-    if kind == "batch" and size == "scattered" and dice.random() < 0.5:
+    if kind == "batch keep_order=False" and size == "scattered" and dice.random() < 0.5:
         size = "refused"
-    if "attempts=None" in kind and size == "scattered" and seed % VAST_INTERVAL == 2:
+    # The search for so many bad records in batches takes too long to simulate.
+    if waits_in_place and "batch" not in kind and size == "scattered" and seed % VAST_INTERVAL == 2:
         size = "vast"
     program = Program(
         kind=kind,
         size=size,
         is_latest=dice.random() < (0.7 if theme in ("expire", "add partitions") else 0.2),
-        is_listed="attempts=None" in kind and dice.random() < 0.2,
+        is_listed=waits_in_place and dice.random() < 0.2,
         through_worker=size == "small" and dice.random() < 0.25,
         partitions=dice.choice([1, 1, 2]),
         processes=dice.choice([1, 1, 2]),

@@ -103,9 +103,13 @@ class PositionRun(BaseRun):
             await self._sending
 
     async def _read_outputs(self) -> None:
-        kinds_by_topic = {DEAD_LETTERS: "dead letter"}
+        kinds_by_topic = {}
+        if self._program.has_retry_topics:
+            kinds_by_topic[DEAD_LETTERS] = "dead letter"
         if self._program.has_results:
             kinds_by_topic[RESULTS] = "result"
+        if not kinds_by_topic:
+            return
         settings = {"auto_offset_reset": "earliest", "isolation_level": "read_committed"}
         async with Consumer(*kinds_by_topic, storage=URL, **settings) as consumer:
             async for record in consumer:

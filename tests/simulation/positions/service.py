@@ -35,10 +35,11 @@ class Warehouse:
 
     def _subscribe(self) -> None:
         program = self._program
-        retry = Retry()
-        if program.has("attempts=None"):
-            retry = Retry(attempts=None, keep_order=True, outage_on=(ConnectionError,))
-        options: dict[str, Any] = {"retry": retry, "dlq": DEAD_LETTERS}
+        options: dict[str, Any] = {}
+        if program.has_retry_topics:
+            options = {"retry": Retry(keep_order=False), "dlq": DEAD_LETTERS}
+        elif program.is_listed:
+            options = {"retry": Retry(outage_on=(ConnectionError,))}
         if program.is_latest:
             options["auto_offset_reset"] = "latest"
         if program.has("parallel_by_key"):

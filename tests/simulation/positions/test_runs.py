@@ -11,7 +11,8 @@ from tests.simulation.test_runs import ROOT
 from tests.support.repetitions import long_seeds, quick_and_long
 
 POSITIONS = ("--kind", "positions")
-PARTS = "app/handlers/call/batch_parts.py"
+BATCH_CALL = "app/handlers/call/batch_processor.py"
+BATCH_WAIT = "app/handlers/order/waiting_batches.py"
 RESETS = "app/handlers/commit/reset_limits.py"
 SEEK = "admin/groups.py"
 DUE = "engine/groups/due.py"
@@ -49,8 +50,11 @@ FAULTS = {
         3,
         Planted("lost", JOURNAL, "open_ranges += change.note.open_ranges", "pass"),
     ),
-    "a batch is buried whole": (8, Planted("wrong-dead-letter", PARTS, "CALLS_MAX = 20", "CALLS_MAX = 0")),
-    "the search in a batch never gives up": (35, Planted("too-many-calls", PARTS, "CALLS_MAX = 20", "CALLS_MAX = 999")),
+    "a batch is buried whole": (8, Planted("wrong-dead-letter", BATCH_CALL, "if len(call.records) == 1:", "if True:")),
+    "the search in a batch never gives up": (
+        35,
+        Planted("too-many-calls", BATCH_WAIT, "CALLS_MAX = 20", "CALLS_MAX = 99_999"),
+    ),
     "latest skips in added partitions": (
         12,
         Planted("lost", RESETS, "partition.partition >= self._partition_count", "False"),

@@ -36,7 +36,7 @@ class CostRun(BaseRun):
     def _declare(self, url: str, process: str) -> tuple[RedBroker, dict[str, Any]]:
         app = RedBroker(url, application_id="totals")
         orders = app.topic("orders", key=str, value=int, partitions=2)
-        orders.subscribe(group="billing", retry=Retry(attempts=None, keep_order=True), dlq="billing.dlq")(self._work)
+        orders.subscribe(group="billing")(self._work)
         function = app.queue("mails", retry=Retry(attempts=None)).function(name="mail")(self._work)
         app.stream("orders").group_by_key().count(store="counts")
         return app, {"orders": orders, "mail": function}

@@ -19,10 +19,10 @@ KINDS_BY_MISHAP = {
 }
 """What happens to the affected items, or to the service, and the functions that can have it.
 
-fails for ever  each call raises, with `attempts=None`
+fails for ever  each call raises, without a limit of attempts
 requests fail   each call raises, and the queue has neither retries nor dead letters
 hangs           a call does not return. A job is left out, because it looks like a long one
-bad deploy      new processes raise, with the default retries, and are rolled back
+bad deploy      new processes raise, and are rolled back. Meanwhile, the work waits or becomes dead letters
 outage hangs    calls raise an error of `outage_on`, and later they do not return
 skipped         a record cannot be decoded, has an unknown type, or fails without a dead-letter topic
 jobs time out   each call hangs until its `timeout_s`, with `attempts=None`

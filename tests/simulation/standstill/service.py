@@ -47,10 +47,10 @@ class Billing:
         else:
             await self._topic.send(Paid(number, ""), key=program.jobs[number].key)
 
-    def _choose_retry(self) -> Retry:
+    def _choose_job_retry(self) -> Retry:
         match self._program.mishap:
             case "fails for ever" | "jobs time out":
-                return Retry(attempts=None, keep_order=not self._program.has_queue and self._program.kind != "batch")
+                return Retry(attempts=None)
             case "requests fail" | "skipped":
                 return Retry(on=())
             case "planned pause":
@@ -59,7 +59,7 @@ class Billing:
 
     def _declare_queue(self) -> None:
         program = self._program
-        options: dict[str, Any] = {"retry": self._choose_retry(), "partitions": program.partitions}
+        options: dict[str, Any] = {"retry": self._choose_job_retry(), "partitions": program.partitions}
         options["dlq"] = None if program.mishap in ("requests fail", "skipped") else DEAD_LETTERS
         if program.kind == "requests":
             self._queue = self.app.queue(OWNER, value=int, **options)
@@ -74,11 +74,22 @@ class Billing:
         self.app.topic(RESULTS, key=str, value=Paid | Refunded, partitions=1)
         self.app.stream(TOPIC, **options).map_async(self._handle).to(RESULTS)
 
+    def _choose_failure_options(self) -> dict[str, Any]:
+        program = self._program
+        match program.mishap:
+            case "planned pause":  # in a retry topic, it holds up nothing
+                return {"retry": Retry(attempts=3, backoff_s=PAUSE_S, backoff_max_s=2 * PAUSE_S, keep_order=False)}
+            case "outage hangs":
+                return {"retry": Retry(outage_on=(ConnectionError,))}
+            case "skipped" if program.kind != "events":
+                return {"undecodable": "skip"}
+            case "bad deploy" if program.partitions > 1:
+                return {"retry": Retry(), "dlq": DEAD_LETTERS}
+        return {}
+
     def _subscribe(self) -> None:
         program = self._program
-        options: dict[str, Any] = {"retry": self._choose_retry(), "dlq": DEAD_LETTERS}
-        if program.mishap == "skipped" and program.kind != "events":
-            options = {"undecodable": "skip"}
+        options = self._choose_failure_options()
         if program.kind == "parallel_by_key":
             options["parallel_by_key"] = 16
         if program.kind == "exactly_once":
