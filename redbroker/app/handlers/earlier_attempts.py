@@ -24,7 +24,8 @@ def restore_failure(subscription: Subscription, record: ConsumerRecord, used: Us
     due_ms = min(used.due_s * 1000, now_ms + backoff_ms)
     cause = used.cause or UNKNOWN_CAUSE
     origin = find_earlier_attempts(record, subscription.topic.name)
-    history = origin._replace(attempts=used.attempts, group=subscription.group)
+    is_retry = record.topic != subscription.topic.name  # then its group says whether the handler gets it
+    history = origin._replace(attempts=used.attempts, group=origin.group if is_retry else subscription.group)
     headers = build_history_headers(record, history, cause, due_ms)
     if used.is_at_fault:
         headers.append((AT_FAULT_HEADER, b"1"))

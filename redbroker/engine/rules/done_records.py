@@ -152,8 +152,11 @@ def parse_done(committed_offset: int, metadata: str) -> DoneRecords | None:
     None if it has no such list, or one that is damaged or was made for another offset.
     """
     packed = find_word(metadata, f"{PREFIX}{committed_offset}:")
-    if packed is None:
-        return None
+    return None if packed is None else unpack_done(packed)
+
+
+def unpack_done(packed: str) -> DoneRecords | None:
+    """Undo `DoneRecords.pack`. Return None if the string is empty or damaged."""
     try:
         return read_done(iter(decompress(base64.b64decode(packed))))
     except ValueError:

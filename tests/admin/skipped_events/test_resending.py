@@ -19,7 +19,7 @@ from typing import Any, Literal
 import pytest
 from anyio.from_thread import start_blocking_portal
 
-from redbroker import Avro, JsonSchema, Producer, RedBroker
+from redbroker import Avro, Context, JsonSchema, Producer, RedBroker, Retry
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli import resend_skipped
 from redbroker.client.producer.producer import Producer as CoreProducer
@@ -233,6 +233,26 @@ def test_events_stay_skipped_until_there_is_a_handler(teams: Teams) -> None:
     assert shop.trace(0)["state"] == "waiting"
     shop.deploy(["added", "fee"])
     assert (shop.calls, shop.count_skipped()) == ([0, 2], {"tip": 1})
+
+
+def test_the_attempts_of_a_resent_event_outlast_a_deploy(teams: Teams) -> None:
+    shop = Shop(teams, "attempts")
+    shop.send("fee")
+    shop.deploy(["added"])
+    shop.resend()
+    attempts = []
+
+    async def fail(_event: Any, ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        raise KeyError("IT")
+
+    for backoff_s in (600, 0):
+        app = shop.build_app()
+        retry = Retry(attempts=2, backoff_s=backoff_s)
+        app.topic(shop.topic, value=Added | Fee).group(shop.group, retry=retry).on(Fee)(fail)
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(app):
+            wait_until(lambda: len(attempts) > (0 if backoff_s else 1))  # noqa: B023
+    assert attempts == [1, 2]
 
 
 def test_it_says_what_retention_has_deleted(teams: Teams) -> None:

@@ -148,8 +148,12 @@ class DoneNotes:
             else:
                 is_due = self.is_ahead(partition) and notes.tries.is_due(backlog.change_count, now_s)
             # If nothing is known from the first unfinished record on, the committed offset alone says all.
-            if is_due and notes.described_end > backlog.first_unfinished and self._may_write(partition):
+            if not is_due or notes.described_end <= backlog.first_unfinished:
+                continue
+            if self._may_write(partition):
                 renewals.append(notes.renew(timeout_s))
+            elif backlog.attempts:
+                notes.renew_only_attempts()
         if renewals:
             await asyncio.gather(*renewals)
 

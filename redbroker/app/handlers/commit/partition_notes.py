@@ -6,17 +6,17 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.app.handlers.commit.inherited_note import NOTHING_DONE, InheritedNote
 from redbroker.app.handlers.commit.journal_writer import JournalWriter
 from redbroker.app.handlers.commit.own_note import OwnNote
 from redbroker.app.sending.result_buffer import IsDone
 from redbroker.base.errors import KafkaError
 from redbroker.engine.rules.done_journal import JournalPointer, parse_pointer
-from redbroker.engine.rules.done_records import DoneRecords, format_done, parse_done
+from redbroker.engine.rules.done_records import DoneRecords, format_done, parse_done, unpack_done
 from redbroker.engine.rules.group_position import find_done_end
 from redbroker.engine.rules.used_attempts import AttemptsByOffset
 
 if TYPE_CHECKING:
-    from redbroker.app.handlers.commit.inherited_note import InheritedNote
     from redbroker.app.handlers.commit.skipped_events import SkippedEvents
     from redbroker.app.handlers.order.backlog import Backlog
     from redbroker.base.types import TopicPartition
@@ -274,6 +274,16 @@ class PartitionNotes:
         if length < room:
             done = _add_attempts(done, done_now.collect_attempts(), room)
         self._put_in_metadata(done)
+
+    def renew_only_attempts(self) -> None:
+        """Update the used attempts in `self.note`, as far as the metadata has room. Call no further record done."""
+        if self.note.pointer is not None:  # an entry of its journal would call them done
+            return
+        done_now = self._begin_new_note()
+        nothing_done = NOTHING_DONE._replace(leader_epoch=done_now.leader_epoch)
+        done = unpack_done(self.note.packed) or nothing_done
+        done = _add_attempts(done, done_now.collect_attempts(), self._measure_room())
+        self.note = self.note._replace(packed=done.pack(), described_end=done.find_described_end())
 
     # --- inside --------------------------------------------------------------------------------------------------
 
