@@ -85,6 +85,36 @@ async def test_each_event_has_all_its_effects_once_or_none(database: Any, engine
 
 
 @pytest.mark.slow
+@sqlite
+@pytest.mark.parametrize("place", ["handler", "commit"])
+async def test_without_options_a_failure_waits_with_its_key_and_doubles_nothing(engine: sa.Engine, place: str) -> None:
+    app = RedBroker()
+    app.outbox(engine)
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    sent = app.topic("sent", key=str, value=int, partitions=1)
+
+    def refuse(*_: object) -> None:
+        raise ValueError
+
+    @orders.subscribe(group="billing", inbox=app.inbox(engine), to=sent)
+    def bill(number: int, ctx: Context) -> int:
+        ctx.db.execute(BILL, {"number": number})
+        if number == 1 and ctx.attempt <= 6:
+            if place == "handler":
+                refuse()
+            sa.event.listen(ctx.db.connection(), "commit", refuse)
+        return number
+
+    async with app.test() as t:
+        for number, key in [(1, "ann"), (2, "ann"), (3, "bob")]:
+            await t.send(orders, number, key=key)
+        assert await t.sent(sent) == column(engine, INVOICES) == [3]
+        await t.advance(100)
+        assert await t.sent(sent) == column(engine, INVOICES) == [3, 1, 2]
+        assert len(t.failures) == 6
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine: sa.Engine) -> None:
     app = RedBroker()

@@ -80,7 +80,7 @@ class SubscriptionCommits:
     redelivery_lock      held while a record is handled that was delivered before: one at a time in the process
     skipped_events       supplies the end of the metadata
     done_notes           supplies the part before that
-    counts_deliveries    whether deliveries are counted; they are useless without a dead-letter topic
+    counts_deliveries    whether deliveries are counted; they are useless without a `delivery_limit`
     fast_recovery        whether a backlog of single records shares one commit, instead of being counted in one each
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
     take_back            lets the records run again whose results a broker has rejected in such a commit

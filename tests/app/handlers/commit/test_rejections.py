@@ -1,19 +1,22 @@
 """A result that the broker rejects in a transaction fails its record, and no later result of its key overtakes it."""
 
 import asyncio
+import contextlib
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 
-from redbroker import Connection, Context, RedBroker, Retry
+from redbroker import BatchContext, Connection, Context, RedBroker, Retry
 from redbroker.app.handlers.commit import partition_notes
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Authorizer
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.transactional_queue import TransactionalQueue
+from redbroker.engine.rules.skipped_events import parse_ledger
 from redbroker.security.permissions import Permission
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, committed, reader, values
@@ -180,6 +183,70 @@ async def test_a_record_waits_while_its_dead_letter_is_rejected(
         await until(lambda: has_committed(connection, 3), 60)
     assert await read_all(connection, "dead") == [b"a1"]
     assert await read_all(connection, "invoices") == [b"b1", b"a2"]
+
+
+@pytest.mark.parametrize("in_blocks", [True, False])
+async def test_only_the_keys_of_a_batch_wait_whose_results_are_rejected(
+    valkey: Server, connection: Connection, rejected: set[tuple[str, bytes]], in_blocks: bool
+) -> None:
+    rejected.add(("invoices", b"a2"))
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", key=bytes, value=bytes, partitions=1)
+    app.topic("invoices", key=bytes, value=bytes, partitions=1)
+
+    @orders.subscribe(group="billing", exactly_once=True, batch=3)
+    async def bill(batch: list[bytes], ctx: BatchContext) -> None:
+        for order, record in zip(batch, ctx.records, strict=True):
+            with record if in_blocks else contextlib.nullcontext():
+                await ctx.send("invoices", order)
+
+    sent = [b"a1", b"a2", b"b1", b"b2", b"c1", b"a3", b"c2"]
+    async with app.sending():
+        await asyncio.gather(*(orders.send(order, key=order[:1]) for order in sent))
+    async with app, reader(connection, "invoices") as invoices:
+        await values(invoices, 5)
+        assert sort_by_key(await read_all(connection, "invoices")) == [b"a1", b"b1", b"b2", b"c1", b"c2"]
+        rejected.clear()
+        await until(lambda: has_committed(connection, len(sent)), 60)
+    assert sort_by_key(await read_all(connection, "invoices")) == sort_by_key(sent)
+
+
+@dataclass
+class Placed:
+    number: int
+    type: Literal["placed"] = "placed"
+
+
+@dataclass
+class Viewed:
+    number: int
+    type: Literal["viewed"] = "viewed"
+
+
+async def test_a_skipped_event_behind_a_rejected_result_is_counted_when_the_offset_passes_it(
+    valkey: Server, connection: Connection, rejected: set[tuple[str, bytes]]
+) -> None:
+    rejected.add(("invoices", b"1"))
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", key=str, value=Placed | Viewed, partitions=1)
+
+    @orders.group("billing", exactly_once=True).on(Placed)
+    async def bill(event: Placed, ctx: Context) -> None:
+        await ctx.send("invoices", b"%d" % event.number)
+
+    async def count_skipped() -> int:
+        commit = (await connection.engine.offsets.fetch("billing"))[FIRST]
+        return sum(skipped.skipped_count for skipped in parse_ledger(commit.metadata).ranges)
+
+    async with app.sending():
+        for event in [Viewed(0), Placed(1), Viewed(2), Placed(3)]:
+            await orders.send(event, key=str(event.number))
+    async with app, reader(connection, "invoices") as invoices:
+        assert await values(invoices, 1) == [b"3"]
+        assert await count_skipped() == 1
+        rejected.clear()
+        await until(lambda: has_committed(connection, 4), 60)
+    assert await count_skipped() == 2
 
 
 async def test_a_stream_of_rejected_results_does_not_starve_the_others(
