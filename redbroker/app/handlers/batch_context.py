@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -29,6 +29,23 @@ Decoded = tuple[ConsumerRecord, ConsumerRecord]
 """A record as it is stored, and the same record with the types of its topic."""
 
 
+class FailedKeys:
+    """The keys with a record that the handler has failed in one call. `choose_key` returns what orders a record."""
+
+    def __init__(self, choose_key: Callable[[ConsumerRecord], Hashable]) -> None:
+        self._choose_key = choose_key
+        self._first_offsets: dict[Hashable, int] = {}
+
+    def add(self, record: ConsumerRecord) -> None:
+        """Note that a record has failed."""
+        key = self._choose_key(record)
+        self._first_offsets[key] = min(record.offset, self._first_offsets.get(key, record.offset))
+
+    def has_earlier(self, record: ConsumerRecord) -> bool:
+        """Return whether an earlier record of the same key has failed."""
+        return self._first_offsets.get(self._choose_key(record), record.offset) < record.offset
+
+
 class BatchRecord:
     """One attempt at one record of a batch: its key, headers and origin, and the means to fail only this record.
 
@@ -41,7 +58,7 @@ class BatchRecord:
                 await invoices.send(invoice_of(order), key=record.key)
     """
 
-    __slots__ = ("_group", "_has_call_ended", "_stored", "_topic", "error", "record")
+    __slots__ = ("_failed_keys", "_group", "_has_call_ended", "_is_put_off", "_stored", "_topic", "error", "record")
 
     def __init__(self, record: ConsumerRecord, topic: str, group: str) -> None:
         self.record = record
@@ -51,6 +68,8 @@ class BatchRecord:
         self.error: Exception | None = None
         """Why the record has failed, if it has."""
         self._has_call_ended = False
+        self._failed_keys: FailedKeys | None = None
+        self._is_put_off = False
 
     @property
     def key(self) -> Any:
@@ -88,6 +107,17 @@ class BatchRecord:
             release_after_attempt(error, read_bound_variables())
         if self.error is None:
             self.error = error
+        if self._failed_keys is not None:
+            self._failed_keys.add(self._stored)
+
+    def _put_off_behind_failure(self) -> bool:
+        """If an earlier record of its key has failed in this call, let this one run in a later call. Return whether.
+
+        It is for an inbox, which would otherwise skip this record when it runs again after the failed one.
+        """
+        if self._failed_keys is not None and self._failed_keys.has_earlier(self._stored):
+            self._is_put_off = True
+        return self._is_put_off
 
     def _fail_after_call(self, error: Exception) -> None:
         """Fail this record after its handler has ended: with the call's exception, or because of its result."""
@@ -134,12 +164,13 @@ class BatchRecord:
         return False
 
 
-def begin_records(batch: Iterable[Decoded], topic: str, group: str) -> tuple[BatchRecord, ...]:
+def begin_records(batch: Iterable[Decoded], topic: str, group: str, failed_keys: FailedKeys) -> tuple[BatchRecord, ...]:
     """Return the records for one call of a batch handler. Pass them to `end_records` when it has ended."""
     records = []
     for stored, decoded in batch:
         record = BatchRecord(decoded, topic, group)
         record._stored = stored
+        record._failed_keys = failed_keys
         records.append(record)
     return tuple(records)
 

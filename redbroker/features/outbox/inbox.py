@@ -77,7 +77,8 @@ class Inbox:
         If another open transaction has recorded the same event, the call waits for its end.
 
         If a batch shares one transaction, call this in a savepoint within `with record:`. Otherwise a record that fails
-        is committed as handled, and its retry is skipped.
+        is committed as handled, and its retry is skipped. For later records of its key in that call, this returns False
+        and records nothing: they run again after it.
 
         Send with `outbox.add` in the same transaction. Other sends and results for `to` can be lost, because a repeated
         event does not make them again: a warning is logged. The option `inbox` of `subscribe` has no such risk.
@@ -87,7 +88,10 @@ class Inbox:
         """
         if isinstance(of, Context) and of._db is not None:
             raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
-        result = self._record_event(db, of, is_shared=False)
+        if isinstance(of, BatchRecord) and of._put_off_behind_failure():
+            result = self._database.call_in_transaction(db, lambda _: False, strict=False)
+        else:
+            result = self._record_event(db, of, is_shared=False)
         self._warn_of_lost_sends(of)
         return result if isinstance(result, bool) else PendingResult(result)
 

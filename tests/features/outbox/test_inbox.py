@@ -341,7 +341,34 @@ async def test_a_failed_record_of_a_batch_is_retried_with_a_savepoint_and_report
         assert t.failures
     assert sorted(handled) == (["a", "b", "c", "first"] if has_savepoint else ["a", "c", "first"])
     assert count_warnings(caplog, "inbox") == (0 if has_savepoint else 1)
-    assert count_warnings(caplog, "skips orders.billing.retry-1:0:0") == (0 if has_savepoint else 1)
+    assert count_warnings(caplog, "skips orders:0:2") == (0 if has_savepoint else 1)
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+@pytest.mark.parametrize(("dlq", "expected"), [(None, ["b1", "a1", "a2"]), ("dead", ["b1", "a2"])])
+async def test_a_later_record_of_a_failed_key_does_its_work_after_the_failed_one(
+    engine: sa.Engine, dlq: str | None, expected: list[str]
+) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+    orders = app.topic("orders", key=str, value=str, partitions=1)
+    handled = []
+
+    @orders.subscribe(group="billing", batch=3, batch_wait="1s", dlq=dlq)
+    async def bill(values: list[str], ctx: BatchContext) -> None:
+        with engine.begin() as db:
+            for value, record in zip(values, ctx.records, strict=True):
+                with record, db.begin_nested():
+                    if inbox.is_new(db, record):
+                        assert (value, record.attempt) != ("a1", 1)
+                        handled.append(value)
+
+    async with app.test() as t:
+        for value in ("a1", "a2", "b1"):
+            await t.send("orders", value, key=value[0])
+        await t.advance(5)
+        assert len(t.failures) == 1
+    assert handled == expected
 
 
 @pytest.mark.parametrize("driver", ["pysqlite"])

@@ -20,7 +20,14 @@ from redbroker.app.calls.fault_rule import Call
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.outage_watch import format_reason
 from redbroker.app.calls.sentry_scopes import fork_scope
-from redbroker.app.handlers.batch_context import BatchContext, BatchRecord, Decoded, begin_records, end_records
+from redbroker.app.handlers.batch_context import (
+    BatchContext,
+    BatchRecord,
+    Decoded,
+    FailedKeys,
+    begin_records,
+    end_records,
+)
 from redbroker.app.handlers.call.batch_parts import LeftRecords
 from redbroker.app.handlers.call.batch_results import BatchResults
 from redbroker.app.handlers.call.failed_attempts import FailedRecord
@@ -167,7 +174,7 @@ class BatchProcessor(Processor):
     async def _call_handler(self, batch: list[Decoded], sends: CallSends) -> EndedCall:
         """Call the handler once, and catch its exception."""
         group = self._subscription.group
-        records = begin_records(batch, self._subscription.topic.name, group)
+        records = begin_records(batch, self._subscription.topic.name, group, FailedKeys(self._choose_key))
         # With `exactly_once`, `results` collects what the handler sends, for the next transaction.
         results = None if self._buffer is None else BatchResults(self._sender, self._buffer, records)
         sender = results or self._sender
@@ -267,6 +274,8 @@ class BatchProcessor(Processor):
             for record in later:
                 if left.is_held_back(record._stored):
                     left.add(record._stored)
+                elif record._is_put_off:  # an inbox has kept the handler from doing its work
+                    left.add_failed(record._stored)
                 else:
                     unsettled.append(record)
         return sorted(succeeded, key=lambda record: record._stored.offset)

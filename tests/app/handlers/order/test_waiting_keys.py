@@ -108,11 +108,9 @@ async def test_without_a_dlq_the_last_failure_stops_the_app_before_the_next_reco
     assert bank.calls == [("bad", 1), ("bad", 2), ("bad", 3)]
 
 
-def test_batches_and_jobs_reject_it_with_the_fix() -> None:
+def test_jobs_reject_it_with_the_fix() -> None:
     app = RedBroker("redis://localhost:1")
     retry = Retry(keep_order=True)
-    with pytest.raises(ValueError, match="Fix: replace batch with parallel_by_key"):
-        app.topic("orders").subscribe(group="bank", batch=10, retry=retry)(lambda _: None)
     with pytest.raises(ValueError, match="not for jobs"):
         app.queue("emails", retry=retry)
     with pytest.raises(ValueError, match="not for jobs"):
