@@ -383,7 +383,7 @@ class TypedTopic[K = bytes, V = bytes]:
         - If `to` is a topic, and the declared `key` of this topic cannot fit it, TypeError is raised. Otherwise records
           may have no keys, so the start only warns of types that differ. It raises if one of the topics is compacted.
         - After `timeout_s`, a thread continues during the next attempt. With 200 such threads, the app stops.
-        - For a damaged batch, the dead letter contains the whole batch.
+        - A damaged batch that waits holds up its whole partition. Its dead letter contains the whole batch.
         - If a handler raises KeyboardInterrupt, the process ends, and the record is not committed.
         - If a partition has moved while this process was blocked, its handler is cancelled, and its commit is rejected.
           The log names the cause. No other record starts until the group has responded.

@@ -57,7 +57,7 @@ class ReadLimits:
         reached = set()
         for partition, backlog in backlogs.items():
             self._notes.measure(partition)  # finds out whether its list of done records still fits into a commit
-            reason = self._find_reason(partition, counts[partition], total_count)
+            reason = self._find_reason(partition, backlog, counts[partition], total_count)
             if reason is None:
                 continue
             reached.add(partition)
@@ -82,12 +82,14 @@ class ReadLimits:
     def _build_key(self, partition: TopicPartition) -> TroubleKey:
         return TroubleKey(self._owner, "read limit", partition)
 
-    def _find_reason(self, partition: TopicPartition, count: int, total_count: int) -> str | None:
+    def _find_reason(self, partition: TopicPartition, backlog: Backlog, count: int, total_count: int) -> str | None:
         """Return why a partition must not be read any further, or None. It keeps `count` of `total_count` records.
 
         A note is the list, in a commit, of the records that are done behind one that waits. Without notes, the results
         of such records stay in the buffer of `exactly_once`, because no commit can cover them.
         """
+        if backlog.has_broken_batch:
+            return "the keys of a damaged batch are unknown"
         if total_count >= WAITING_RECORDS_MAX and count >= AHEAD_RECORDS_MAX:
             return f"{WAITING_RECORDS_MAX:,} records wait in this process"
         # While catching up with the previous owner's note, read on: the note shrinks only when its end is reached.

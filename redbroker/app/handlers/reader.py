@@ -211,6 +211,9 @@ class RecordReader:
         )
         await seek_fetched(self._consumer, partition, broken.end)
         await self._submit(partition, record, end_offset=broken.end)
+        if self._subscription.undecodable_policy == "raise" and partition not in self._dropped_partitions:
+            self._executor.note_broken(partition, broken.first)
+            self._apply_read_limits()  # before the next poll
 
     async def _submit(self, partition: TopicPartition, record: ConsumerRecord, end_offset: int) -> None:
         """Give the executor a record that ends before `end_offset`, unless an earlier member has done it.

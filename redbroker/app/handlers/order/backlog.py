@@ -44,6 +44,8 @@ class Backlog(Progress):
         """The number of records in the lines of `held_keys`."""
         self.is_after_failure = False
         """True from the failure of a record until all records are done. Keys can be held only in that time."""
+        self.broken_offset: int | None = None
+        """Where the last batch begins that cannot be decoded. Its keys are unknown, so nothing may pass it."""
         self.has_ever_put_back = False
         """Whether a call has ever left a record to do again."""
         self._held_bytes = 0  # the sum of `Item.counted_bytes`
@@ -148,6 +150,16 @@ class Backlog(Progress):
         self.ready = []
         for item in items:
             self._add_to_line(item)
+
+    def note_broken(self, offset: int) -> None:
+        """Note that the record at this offset stands for a batch that cannot be decoded, and will fail."""
+        self.broken_offset = offset
+        self.is_after_failure = True
+
+    @property
+    def has_broken_batch(self) -> bool:
+        """Whether a batch that cannot be decoded is not done."""
+        return self.broken_offset is not None and self.broken_offset in self.unfinished
 
     def hold(self, key: Key) -> None:
         """Keep the records of a key that has failed from starting until `let_go`, and limit their memory.

@@ -218,6 +218,10 @@ class Executor:
                 records.append(backlog.ready[0].record)
         return records
 
+    def note_broken(self, partition: TopicPartition, offset: int) -> None:
+        """Note that a submitted record stands for a batch that cannot be decoded."""
+        self._works[partition].backlog.note_broken(offset)
+
     def get_backlogs_after_failure(self) -> dict[TopicPartition, Backlog]:
         """Return the backlogs of the partitions in which a record has failed since all were last done."""
         return {partition: work.backlog for partition, work in self._works.items() if work.backlog.is_after_failure}
