@@ -20,6 +20,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.settings.config import SettingsError
 from tests.support.apps import instance_of
+from tests.support.broken_runners import break_runner
 from tests.support.reading import committed
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -36,7 +37,7 @@ class Order:
     id: int
 
 
-async def test_a_failure_without_retry_and_dlq_stops_the_app_and_is_not_committed(connection: Connection) -> None:
+async def test_a_failure_stops_nothing_and_is_not_committed(connection: Connection) -> None:
     app = RedBroker(connection)
     orders = app.topic("orders", value=Order, partitions=1)
 
@@ -48,10 +49,9 @@ async def test_a_failure_without_retry_and_dlq_stops_the_app_and_is_not_committe
     async with app:
         for number in range(3):
             await orders.send(Order(number))
-        await until(lambda: instance_of(app).failure is not None)
+        await until(lambda: app.health()["subscriptions"][0]["retried"])
         health = app.health()
-        assert not health["healthy"]
-        assert health["failure"] == "no such customer"
+        assert (health["healthy"], health["failure"]) == (True, None)
     assert await committed(connection, "billing") == {TopicPartition("orders", 0): 1}
 
 
@@ -249,8 +249,6 @@ def test_invalid_arguments_are_rejected() -> None:
         orders.subscribe(print)  # type: ignore[call-arg]  # as a decorator without parentheses
     with pytest.raises(ValueError, match="dlq = 'orders' is wrong"):
         orders.subscribe(group="g", dlq="orders")(print)
-    with pytest.raises(ValueError, match="needs dlq"):
-        orders.subscribe(group="g", undecodable="dead-letter")(print)
     with pytest.raises(ValueError, match="parallel_by_key = 0"):
         orders.subscribe(group="g", parallel_by_key=0)(print)
     with pytest.raises(ValueError, match="stuck_after_s = 0"):
@@ -309,12 +307,13 @@ async def test_an_app_shows_only_the_names_that_are_promised() -> None:
         assert {name for name in dir(app) if name[0] != "_"} == promised
 
 
-async def test_a_restart_keeps_nothing_of_the_run_before_it() -> None:
+async def test_a_restart_keeps_nothing_of_the_run_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
     app = RedBroker()
     numbers = [0, 1]
     orders = app.topic("orders", value=int)
     own = app.connection
-    orders.subscribe(group="billing")(lambda order: order / numbers.pop(0))
+    orders.subscribe(group="billing")(print)
+    break_runner(monkeypatch, lambda _: 1 / numbers.pop(0))
     async with app.test() as t:
         with pytest.raises(ZeroDivisionError):
             await t.send("orders", 1)

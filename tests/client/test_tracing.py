@@ -130,7 +130,7 @@ async def test_invalid_headers_are_rejected_inside_a_span() -> None:
                     await app.send_bytes("orders", b"tea", headers=headers)
 
 
-async def test_an_error_that_stops_the_app_is_recorded_once(exporter: InMemorySpanExporter) -> None:
+async def test_the_error_of_a_record_that_waits_is_recorded_once(exporter: InMemorySpanExporter) -> None:
     app = RedBroker("redis://nowhere.invalid:1")
 
     @app.topic("orders", value=str).subscribe(group="billing")
@@ -138,8 +138,8 @@ async def test_an_error_that_stops_the_app_is_recorded_once(exporter: InMemorySp
         raise ValueError("no such customer")
 
     async with app.test() as t:
-        with pytest.raises(ValueError, match="no such customer"):
-            await t.send("orders", "tea")
+        await t.send("orders", "tea")
+        assert t.failures
     [ended] = exporter.get_finished_spans()
     assert [event.name for event in ended.events] == ["exception"]
     assert ended.status.description == "no such customer"

@@ -25,7 +25,7 @@ def build_pod(url: str, groups: list[str]) -> RedBroker:
 
     for number, group in enumerate(groups):
         topic = app.topic(f"{groups[0]}.events{number}", value=int, partitions=6)
-        topic.subscribe(group=group, retry=Retry(keep_order=False))(handle)
+        topic.subscribe(group=group, retry=Retry(attempts=5, keep_order=False))(handle)
     return app
 
 

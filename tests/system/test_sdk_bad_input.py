@@ -94,15 +94,14 @@ async def test_undecodable_records_are_skipped_if_that_is_configured(
         assert b"The value of work:0:1 cannot be decoded" in (headers["redbroker-cause"] or b"")
 
 
-async def test_an_undecodable_record_stops_the_app(valkey: Server, other: Connection) -> None:
+async def test_an_undecodable_record_waits(valkey: Server, other: Connection, caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker(valkey.url)
     app.topic("work", value=int, partitions=1).subscribe(group="g")(lambda number: None)
     async with app:
         for value in (b"1", b"\xff{", b"3"):
             await app.send_bytes("work", value)
-        await until(lambda: instance_of(app).failure is not None)
-        assert "The value of work:0:1" in app.health()["failure"]
-        assert any("undecodable" in note for note in instance_of(app).failure.__notes__)
+        await until(lambda: "work:0:1 has failed once, and its key waits" in caplog.text)
+        assert "The value of work:0:1" in caplog.text
     assert await committed(other) == 1
 
 

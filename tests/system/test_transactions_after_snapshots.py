@@ -295,7 +295,11 @@ async def test_a_retry_that_is_lost_while_it_runs_has_no_result(
     snapshots = []
 
     @topic.subscribe(
-        group="billing", to="invoices", exactly_once=True, retry=Retry(attempts=2, backoff_s=0.1), dlq="dead"
+        group="billing",
+        to="invoices",
+        exactly_once=True,
+        retry=Retry(attempts=2, backoff_s=0.1, keep_order=False),
+        dlq="dead",
     )
     async def bill(order: str, context: Context) -> str:
         await asyncio.sleep(1)

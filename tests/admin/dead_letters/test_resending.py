@@ -27,7 +27,7 @@ STEPS = 14
 KINDS: list[dict[str, Any]] = [
     {},
     {"retry": Retry(attempts=3, backoff_s=1)},
-    {"retry": Retry(attempts=2, backoff_s=1, keep_order=True)},
+    {"retry": Retry(attempts=2, backoff_s=1, keep_order=False)},
     {"retry": Retry(attempts=2, backoff_s=1), "exactly_once": True},
     {"retry": Retry(attempts=2, backoff_s=1), "batch": 5},
     {"parallel_by_key": 4},
@@ -106,10 +106,14 @@ def build_app(url: str, model: Model, calls: Counter[Call]) -> RedBroker:
             raise KeyError("country")
 
     async def handle_batch(orders: list[int], ctx: BatchContext) -> None:
+        failed_keys = set()
         for order, record in zip(orders, ctx.records, strict=True):
+            if record.key in failed_keys:  # it runs again behind the failed record
+                continue
             with record:
                 calls[Call(ctx.group, order, record.origin.offset, record.attempt)] += 1
                 if ctx.group in model.broken:
+                    failed_keys.add(record.key)
                     raise KeyError("country")
 
     for group, options in model.options.items():

@@ -48,7 +48,7 @@ async def test_a_broken_batch_is_a_dead_letter_only_if_undecodable_says_so(
         await until(lambda: runner.counts.handled == 1)
         await connection.engine.log.append([Append.of(topic, 0, broken)], acks=1, timeout_ms=5_000)
         await append(connection, topic, b"2")
-        await until(lambda: 2 in handled or instance_of(app).failure is not None)
+        await until(lambda: 2 in handled or runner.counts.retried == 2)
     assert (handled, runner.counts.dead, (await committed(connection, "g"))[FIRST]) == expected
 
 

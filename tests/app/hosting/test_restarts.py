@@ -5,14 +5,12 @@ import itertools
 import logging
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
 import pytest
 
 from redbroker import Connection, RedBroker, Retry
-from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting import restarts
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -21,6 +19,7 @@ from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
 from redbroker.features.jobs.app.reporter import Reporter
 from redbroker.features.jobs.storage.finished import FinishedJobs
 from tests.support.apps import instance_of
+from tests.support.broken_runners import break_runner
 from tests.support.reading import append, committed, orders
 from tests.support.waiting import until
 
@@ -29,17 +28,6 @@ pytestmark = pytest.mark.slow
 
 def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelname == "ERROR" and each.exc_info]
-
-
-def break_runner(monkeypatch: pytest.MonkeyPatch, check: Callable[[bytes], object]) -> None:
-    """Call `check` with the value of a record outside of its attempt, so that an error stops the subscription."""
-    handle = SubscriptionRunner._handle
-
-    async def check_and_handle(runner: SubscriptionRunner, records: list[Any]) -> None:
-        check(records[0].value)
-        await handle(runner, records)
-
-    monkeypatch.setattr(SubscriptionRunner, "_handle", check_and_handle)
 
 
 @pytest.mark.virtual_time

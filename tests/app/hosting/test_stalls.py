@@ -9,6 +9,7 @@ import itertools
 import random
 from collections.abc import AsyncIterator, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -28,6 +29,7 @@ from redbroker.features.jobs.storage.schedules import Schedules
 from redbroker.features.streams.storage.stored_task import StoredTask
 from redbroker.settings.config import Settings
 from tests.support.apps import instance_of
+from tests.support.broken_runners import break_runner
 from tests.support.remote_engines import redirect
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
@@ -352,14 +354,13 @@ async def test_a_subscription_whose_task_is_cancelled_has_failed_and_starts_agai
             assert service.scrape("reruns_total", cause="restart") == 5  # after 1, 2, 4, 8 and 16 s
 
 
-async def test_a_failure_without_a_message_has_the_name_of_its_class(valkey: Server) -> None:
+async def test_a_failure_without_a_message_has_the_name_of_its_class(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     app = RedBroker(valkey.url)
     orders = app.topic("orders", value=int)
-
-    @orders.subscribe(group="billing")
-    async def bill(order: int) -> None:
-        raise ConnectionError
-
+    orders.subscribe(group="billing")(print)
+    break_runner(monkeypatch, mock.Mock(side_effect=ConnectionError))
     async with app:
         await orders.send(1)
         await until(lambda: not app.health()["healthy"])

@@ -240,23 +240,23 @@ async def test_a_rejected_job_fails_only_its_own_record(
     assert await get_committed_offset(connection) == 7
 
 
-async def test_without_a_dead_letter_topic_a_subscription_stops_at_a_rejected_job(connection: Connection) -> None:
+async def test_without_a_dead_letter_topic_a_record_waits_for_its_rejected_job(connection: Connection) -> None:
     await connection.engine.topics.create("letters", 1, {"max.message.bytes": LIMIT})
     await send_orders(connection, [1, 1, TOO_LARGE, 1])
     async with build_job_service(connection, "size", []) as app:
-        await until(lambda: not app.health()["healthy"], 30)
+        await until(lambda: app.health()["subscriptions"][0]["retried"] > 1, 30)
     assert await get_committed_offset(connection) == 2
 
 
-@pytest.mark.parametrize(("options", "stop_offset"), [({}, 3), ({"batch": 2}, 2)], ids=str)
-async def test_without_a_dead_letter_topic_a_subscription_stops_at_the_record(
-    connection: Connection, options: dict[str, Any], stop_offset: int
+@pytest.mark.parametrize("options", [{}, {"batch": 2}], ids=str)
+async def test_without_a_dead_letter_topic_a_record_waits_for_its_rejected_result(
+    connection: Connection, options: dict[str, Any]
 ) -> None:
     await send_orders(connection, [1, 1, 1, TOO_LARGE, 1, TOO_LARGE])
     async with build_service(connection, exactly_once=True, **options) as app:
-        await until(lambda: not app.health()["healthy"], 30)
-    assert await get_committed_offset(connection) == stop_offset
-    assert await read_keys(connection, "invoices") == list(range(stop_offset))
+        await until(lambda: app.health()["subscriptions"][0]["retried"] > 2, 30)
+    assert await get_committed_offset(connection) == 3
+    assert sorted(await read_keys(connection, "invoices")) == [0, 1, 2, 4]
 
 
 async def test_a_rejected_result_of_a_whole_batch_fails_all_its_records(connection: Connection) -> None:

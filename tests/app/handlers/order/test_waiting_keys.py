@@ -97,15 +97,14 @@ async def test_the_last_failure_makes_a_dead_letter_and_the_key_goes_on() -> Non
     assert bank.done == ["second"]
 
 
-async def test_without_a_dlq_the_last_failure_stops_the_app_before_the_next_record_of_the_key() -> None:
+async def test_without_a_dlq_the_key_goes_on_after_the_last_attempt() -> None:
     bank = Bank(failures=3, dlq=None)
-    with pytest.raises(ConnectionError):
-        async with bank.app.test() as t:
-            await t.send("orders", "bad", key="ann")
-            await t.send("orders", "second", key="ann")
-            await t.advance(30)
-            assert t.failures
-    assert bank.calls == [("bad", 1), ("bad", 2), ("bad", 3)]
+    async with bank.app.test() as t:
+        await t.send("orders", "bad", key="ann")
+        await t.send("orders", "second", key="ann")
+        await t.advance(30)
+        assert len(await t.records("bank.dlq")) == 1
+    assert bank.calls == [("bad", 1), ("bad", 2), ("bad", 3), ("second", 1)]
 
 
 def test_jobs_reject_it_with_the_fix() -> None:
@@ -131,7 +130,7 @@ async def test_a_long_backoff_costs_neither_the_partition_nor_the_health(
         await asyncio.sleep(90)
         assert bank.app.health()["healthy"]
         assert bank.health["state"] == "joined"
-        assert [stall["reason"] for stall in bank.health["stalls"]] == ["the record at offset 0 is not done"]
+        assert (bank.health["stalls"], bank.health["waiting_key_s"] > 89) == ([], True)
         assert await committed(connection, "bank") == {FIRST: 0}
         await until(lambda: len(bank.done) == 3)
     assert bank.calls == [("bad", 1), ("other", 1), ("bad", 2), ("second", 1)]
@@ -198,17 +197,6 @@ async def test_an_attempt_that_fails_during_a_stop_is_not_repeated_and_its_key_d
         await until(lambda: calls == [0, 2])
     assert calls == [0, 2]
     assert await committed(connection, "bank") == {FIRST: 0}
-
-
-@pytest.mark.virtual_time
-async def test_after_a_restart_the_app_is_unhealthy_while_the_record_is_retried(valkey: Server) -> None:
-    bank = Bank(valkey.url, failures=3, dlq=None)
-    async with bank.app:
-        await bank.topic.send("bad", key="ann")
-        await bank.topic.send("other", key="bob")
-        await until(lambda: bank.calls.count(("bad", 2)) == 2, timeout_s=60)
-        assert bank.done == ["other"]
-        assert not bank.app.health()["healthy"]
 
 
 @pytest.mark.virtual_time
@@ -294,7 +282,7 @@ async def test_retries_that_an_earlier_deployment_has_stored_are_handled(valkey:
     earlier = RedBroker(valkey.url)
     orders = earlier.topic("orders", key=str, value=str, partitions=1)
 
-    @orders.subscribe(group="bank", retry=Retry(attempts=3, backoff_s=5))
+    @orders.subscribe(group="bank", retry=Retry(attempts=3, backoff_s=5, keep_order=False))
     async def fail(_: str) -> None:
         raise ConnectionError
 

@@ -312,7 +312,7 @@ async def test_the_time_limit_applies_again_after_the_wait(valkey: Server, regis
 
     async with app:
         await app.send("ids", 1)
-        await until(lambda: isinstance(instance_of(app).failure, TimeoutError))
+        await until(lambda: app.health()["subscriptions"][0]["retried"])
 
 
 @pytest.mark.virtual_time
