@@ -253,8 +253,8 @@ async def test_a_stream_of_rejected_results_does_not_starve_the_others(
     valkey: Server, connection: Connection, rejected: set[tuple[str, bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """During each transaction, the handler finishes another record whose result will be rejected."""
-    billing = Billing(valkey.url)
-    bad_orders = [b"%c" % key for key in range(128, 160)]
+    billing = Billing(valkey.url, parallel_by_key=64)
+    bad_orders = [b"%c" % key for key in range(128, 192)]
     rejected.update(("invoices", order) for order in bad_orders)
     append = TransactionalQueue._append
 
