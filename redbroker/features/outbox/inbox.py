@@ -88,6 +88,7 @@ class Inbox:
         """
         if isinstance(of, Context) and of._db is not None:
             raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
+        result: Any
         if isinstance(of, BatchRecord) and of._put_off_behind_failure():
             result = self._database.call_in_transaction(db, lambda _: False, strict=False)
         else:
