@@ -54,7 +54,7 @@ RETURNED_NONE = (
 
 
 class NoteCall(Protocol):
-    """Tells the executor whether the handler of the current task has raised or returned."""
+    """Reports to the executor whether the handler of the current task has raised or returned."""
 
     def __call__(self, *, has_raised: bool) -> None: ...
 
@@ -185,7 +185,7 @@ class BatchProcessor(Processor):
         began = self._outages.begin_call(self._handler)
         earlier_inbox_skips = self._counts.inbox_skipped
         try:
-            with fork_scope():  # what the handler tells Sentry about one record must not stick to the others
+            with fork_scope():  # what the handler gives Sentry about one record must not stick to the others
                 returned = self._match_results(records, await self._handler.run(values, context, results, sends))
             if results is not None:
                 results.close()
