@@ -151,12 +151,12 @@ async def test_a_stop_does_not_wait_for_the_backoff_and_the_next_process_keeps_t
         stop_began_s = time.monotonic()
     assert time.monotonic() - stop_began_s < 1
     assert await committed(connection, "bank") == {FIRST: 1}
-    successor = Bank(valkey.url, failures=0, **options)
+    successor = Bank(valkey.url, failures=0, **(options | {"backoff_s": 5}))
     expected = ["bad", "third"]
     async with successor.app:
         await until(lambda: len(successor.done) == len(expected))
         await asyncio.sleep(1)
-    assert successor.done == expected
+    assert successor.calls == [("bad", 2), ("third", 1)]
     if exactly_once:
         async with reader(connection, "receipts", isolation_level="read_committed") as receipts:
             assert await values(receipts, 4) == [b"first", b"other", b"bad", b"third"]
