@@ -92,7 +92,7 @@ def _app(url: str) -> RedBroker:
     mails.every("0 3 * * *", "Newsletter", unique="Newsletter")
     app.stream("Orders").group_by_key().count(store="Totals").to("Totals")
 
-    @orders.subscribe(group="Billing", retry=Retry(attempts=2, backoff_s=0.01), dlq="Dead")
+    @orders.subscribe(group="Billing", retry=Retry(attempts=2, backoff_s=0.01, keep_order=False), dlq="Dead")
     async def bill(order: int, ctx: Context) -> None:
         raise ValueError("no")
 

@@ -1,6 +1,6 @@
 """Holds a task at work that fails, and repeats that work until it succeeds.
 
-    work fails ──► commit what came before ──► tell the other tasks ──► report ──► wait ──► the same work again
+    work fails ──► commit what came before ──► mark the task as held ──► report ──► wait ──► the same work again
 
 The task stays open, and its time stands still. So to the other tasks it is one whose function is slow, and their
 results are those of a run without the failure.

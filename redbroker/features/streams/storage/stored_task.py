@@ -124,7 +124,7 @@ class StoredTask:
         return int(stored_number or 0) < confirmed_number
 
     async def mark_held(self) -> None:
-        """Store that a failure holds the task. The next commit ends that, whoever makes it. Raises KafkaError."""
+        """Store that a failure holds the task. The next commit of any process ends that. Raises KafkaError."""
         await self.storage.call(self.keys.task, "HSET", self.keys.task, "failed", self._confirmed_number)
 
     async def commit(self, changes: Changes, check: Callable[[], Awaitable[None]] | None = None) -> None:
