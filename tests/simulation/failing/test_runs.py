@@ -25,7 +25,7 @@ FAULTS = {
         Planted("wrong-dead-letter", RETRIES, "if has_dlq or has_number:", "if True:"),
     ),
     "keep_order is off unless it is asked for": (
-        122,
+        306,
         Planted("out-of-order", RETRIES, "given.keep_order is not False", "given.keep_order is True"),
     ),
     "records without a key never wait for each other": (
@@ -42,7 +42,7 @@ FAULTS = {
         Planted("lost", SENDS, "send = StoredSend()\n", f"send = next({EQUAL_SENDS}, StoredSend())\n"),
     ),
     "each failure counts": (295, Planted("wrong-dead-letter", RULE, "return suspect.is_at_fault", "return True")),
-    "no key is at fault": (288, Planted("missing-dead-letter", RULE, "\nMARGIN = 6", "\nMARGIN = 6_000")),
+    "no key is at fault": (591, Planted("missing-dead-letter", RULE, "\nMARGIN = 6", "\nMARGIN = 6_000")),
     "probes do not slow down": (295, Planted("too-many-calls", WATCH, "min(round_count, len(DELAYS_S) - 1)", "0")),
     "probes are rare": (295, Planted("slow-recovery", WATCH, "3.2, 4.0)", "3.2, 400.0)")),
     "events of another function pass in the only partition": (
