@@ -41,6 +41,11 @@ EDITS = {
     'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
     # Django has its own tasks, so their backport is not installed.
     "from django_tasks import task": "from django.tasks import task",
+    # Upgrade step: a test must look at the failures that it causes.
+    'assert not t.records("payments.dlq")': 'assert t.failures and not t.records("payments.dlq")',
+    'assert "the mail server" in names': 'assert t.failures and "the mail server" in names',
+    # Upgrade step: the later records of a key wait behind a failed one, so they do not fail as well.
+    '[*["OperationalError"] * 2, "ValueError"]': '["OperationalError", "ValueError"]',
     # Inner names that have changed.
     "from redbroker.app.earlier_attributes import ATTRIBUTES": "ATTRIBUTES = {}",
     "from redbroker.django_tasks.framework import tasks": "from django import tasks",
@@ -67,5 +72,5 @@ EDITS = {
 }
 """Strings that are replaced in the folder `tests` of the release. Its examples and its manual are never edited.
 
-A name that the manual shows does not belong here.
+A name that the manual shows does not belong here. A check may change only by an upgrade step of CHANGELOG.md.
 """
