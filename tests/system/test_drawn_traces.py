@@ -162,15 +162,15 @@ class Shop:
             return self._handle(service, value, context.attempt)
 
         async def handle_batch(values: list[str], context: BatchContext) -> None:
-            failed_keys = set()
+            waiting_keys = set()
             for value, record in zip(values, context.records, strict=True):
-                if record.key in failed_keys and service.keep_order is None:
-                    continue  # it waits behind the failed one, and comes again
-                failed_keys.add(record.key)
+                if record.key in waiting_keys:
+                    continue  # it comes again, after the failed one
                 with record:
                     if invoice := self._handle(service, value, record.attempt):
                         await invoices.send(invoice, key=record.key)
-                    failed_keys.remove(record.key)
+                if record.error and service.keep_order is None and record.attempt != service.attempts:
+                    waiting_keys.add(record.key)
 
         if service.group == QUEUE:
             self._declare_queue(app).worker()(handle_job)
