@@ -107,15 +107,15 @@ class PositionChecker:
                 self._report("wrong-dead-letter", number, "is not to blame")
 
     def _check_calls(self) -> None:
-        """Allow a binary search for each refused row and attempt. If all are refused, allow no call for each row."""
+        """Allow a binary search for each refused row and attempt. If all are refused, the search must give up."""
         program = self._program
-        if not program.has_retry_topics:
-            return
         failing_count = sum(program.jobs[span.number].flaw == "fails" for span in self._spans)
         if program.size == "refused":
-            limit = failing_count
-        else:
+            limit = 2 * failing_count  # so many calls let each row fail alone once
+        elif program.has_retry_topics:
             limit = failing_count * (ATTEMPTS + len(self._history.faults)) * math.ceil(math.log2(BATCH) + 1)
+        else:
+            return
         failed_count = sum(call.outcome == "raised" for call in self._history.calls)
         if failed_count > limit:
             self._verdict.add("too-many-calls", fatal=True, example=f"{failed_count} have failed, not at most {limit}")

@@ -102,7 +102,7 @@ def draw_position_program(seed: int) -> Program:
     waits_in_place = "keep_order=False" not in kind
     theme = THEMES[seed % len(THEMES)]
     size = SIZES[seed % len(SIZES)]
-    if kind == "batch keep_order=False" and size == "scattered" and dice.random() < 0.5:
+    if kind == "batch" and size == "scattered" and dice.random() < 0.5:
         size = "refused"
     # The search for so many bad records in batches takes too long to simulate.
     if waits_in_place and "batch" not in kind and size == "scattered" and seed % VAST_INTERVAL == 2:

@@ -52,7 +52,7 @@ FAULTS = {
     ),
     "a batch is buried whole": (8, Planted("wrong-dead-letter", BATCH_CALL, "if len(call.records) == 1:", "if True:")),
     "the search in a batch never gives up": (
-        35,
+        125,
         Planted("too-many-calls", BATCH_WAIT, "CALLS_MAX = 20", "CALLS_MAX = 99_999"),
     ),
     "latest skips in added partitions": (
