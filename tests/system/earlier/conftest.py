@@ -1,3 +1,5 @@
+"""The package of the last release, for tests that run it beside today's."""
+
 import subprocess
 from pathlib import Path
 
