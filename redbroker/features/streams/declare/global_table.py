@@ -19,7 +19,7 @@ from redbroker.features.streams.advice.key_forms import KeyFormCheck
 from redbroker.features.streams.run.functions import call_for_each_row
 from redbroker.features.streams.run.query import Query, Stores
 from redbroker.features.streams.state.stores.view import RowLookup
-from redbroker.features.streams.storage.stored_task import is_held
+from redbroker.features.streams.storage.stored_task import STANDSTILL_FIELDS, is_marked
 
 if TYPE_CHECKING:
     from redbroker.features.streams.run.context import TaskContext
@@ -168,11 +168,11 @@ class GlobalRows(RowLookup):
     async def _refresh_task(self, partition: int, task: TaskKeys) -> None:
         """Note up to which offset a task of the table has committed, and whether a failure holds it."""
         task_hash = task.task
-        fields = f"in {self._table.topic}", "commit", "failed"
+        offset_field = f"in {self._table.topic}"
         # The first argument of `call` only selects the Redis server. The command follows it.
-        offset, commit, failed = await self._stores.call(task_hash, "HMGET", task_hash, *fields)
+        offset, *values = await self._stores.call(task_hash, "HMGET", task_hash, offset_field, *STANDSTILL_FIELDS)
         self._task_offsets[partition] = int(offset or 0)
-        if is_held(commit, failed):
+        if is_marked(dict(zip(STANDSTILL_FIELDS, values, strict=True)), "failed"):
             self._held_partitions.add(partition)
         else:
             self._held_partitions.discard(partition)

@@ -81,6 +81,16 @@ class Timing:
         """Return a subtopology, and all that its records reach."""
         return [reader for reader in self.subtopologies if sender in self._upstream[reader]]
 
+    def find_connected(self, subtopology: Subtopology) -> set[Subtopology]:
+        """Return a subtopology, and all that internal topics connect with it: in any direction, also indirectly."""
+        connected: set[Subtopology] = set()
+        pending = {subtopology}
+        while pending:
+            current = pending.pop()
+            connected.add(current)
+            pending |= {*self._upstream[current], *self.list_downstream(current)} - connected
+        return connected
+
     def get_peers(self, sender: Subtopology) -> set[Subtopology]:
         """Return the subtopologies whose records meet the results that `sender` holds back, where time matters.
 

@@ -13,7 +13,8 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           noted <lookup> deleted   time of the latest deletion in its table
                           due        stream time of its next delayed results for an internal topic
                           wanted     time of a record that waits for the delayed results of other tasks
-                          failed     a failure holds the task for as long as this is the number of its last commit
+                          failed     "<epoch> <commit>": while both are current, a failure holds the task
+                          paused     likewise: it sends no more, because a failure holds another task
                           reached    what `time` would be without the wait for silent partitions
                           awaits     "<topic>:<partition>": the slowest partition for which it waits
                           read <topic>             how far it has read an event topic, see stored_waits.py

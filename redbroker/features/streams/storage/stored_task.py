@@ -9,7 +9,7 @@ await stored.commit(changes)                           # all of them, or nothing
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -37,6 +37,9 @@ LOST = frozenset({ErrorCode.PRODUCER_FENCED, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUM
 """With these errors, the caller does not own the task any more, or must take it again."""
 MARK_IS_LOST = -1
 """A result of commit_task.lua."""
+Standstill = Literal["failed", "paused"]
+"""Why a task stands still: a failure holds it, or it sends no more while a failure holds another task."""
+STANDSTILL_FIELDS = ("epoch", "commit", "failed", "paused")
 
 
 HasTooMany = Callable[[Sequence[Mapping[bytes, bytes | None]]], bool]
@@ -123,9 +126,10 @@ class StoredTask:
         stored_number = await self.storage.call(self.keys.task, "HGET", self.keys.task, "commit", fail_fast=True)
         return int(stored_number or 0) < confirmed_number
 
-    async def mark_held(self) -> None:
-        """Store that a failure holds the task. The next commit of any process ends that. Raises KafkaError."""
-        await self.storage.call(self.keys.task, "HSET", self.keys.task, "failed", self._confirmed_number)
+    async def mark(self, standstill: Standstill) -> None:
+        """Store why the task stands still. Its next commit or its next owner ends that. Raises KafkaError."""
+        value = f"{self.epoch} {self._confirmed_number}"
+        await self.storage.call(self.keys.task, "HSET", self.keys.task, standstill, value)
 
     async def commit(self, changes: Changes, check: Callable[[], Awaitable[None]] | None = None) -> None:
         """Store changes on as many copies as acks=all requires. Retries until that has succeeded.
@@ -172,9 +176,10 @@ def needs_new_start(error: KafkaError) -> bool:
     return error.retriable or error.code in LOST
 
 
-def is_held(stored_commit: bytes | None, stored_failed: bytes | None) -> bool:
-    """Return whether a failure holds a task, given the fields `commit` and `failed` of its hash."""
-    return stored_failed is not None and stored_failed == stored_commit
+def is_marked(stored: Mapping[str, bytes | None], standstill: Standstill) -> bool:
+    """Return whether a task stands still for this reason, given the `STANDSTILL_FIELDS` of its hash."""
+    mark = stored[standstill]
+    return mark is not None and mark.split() == [stored["epoch"], stored["commit"]]
 
 
 class StateError(KafkaError):

@@ -100,6 +100,35 @@ async def test_senders_stop_before_their_reader_must_pass_a_held_task(
         assert await t.sent("out") == list(range(20))
 
 
+@pytest.mark.parametrize("is_behind_another", [False, True])
+async def test_senders_stop_before_a_held_reader_has_more_than_it_can_sort(
+    is_behind_another: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The tasks in between stop, too. So do the other readers of those senders, and none counts as stalled."""
+    monkeypatch.setattr(ahead, "AHEAD_RECORDS", 8)
+    monkeypatch.setattr(sorted_input, "WAITING_MAX", 40)
+    app = RedBroker(application_id="test")
+    bug = Bug()
+    app.topic("out", value=int, partitions=1)
+    numbers = app.stream("in", partitions=2).select_key(lambda number: "all")
+    numbers.repartition().process(lambda number, ctx: ctx.forward(number)).to("copies")
+    if is_behind_another:
+        numbers = numbers.select_key(lambda number: "between").repartition()
+    gathered = numbers.select_key(lambda number: "last").repartition()
+    gathered.process(lambda number, ctx: ctx.forward(bug.check(number))).to("out")
+    async with app.test() as t:
+        for number in range(40):
+            await app.send("in", number, partition=number % 2)
+            await t.advance(0.01)
+        assert len(await t.records("copies")) <= 16
+        await asyncio.sleep(30)
+        assert len(caplog.records) == len(t.failures) == 1
+        bug.is_fixed = True
+        await t.advance(1)
+        assert await t.sent("out") == list(range(40))
+        assert len(await t.records("copies")) == 40
+
+
 async def test_a_join_waits_quietly_for_a_held_global_table(caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker(application_id="test", timestamp_after_max_ms=1_000)
     app.topic("out", value=int, partitions=1)

@@ -4,8 +4,8 @@
     slowest   10:30 ─► 4,000 records are ahead. The task behind cannot process them yet
 
 In a replay, a task that is far ahead waits. Otherwise internal topics would grow with the difference, and so would the
-memory of the tasks that read them. Live records are sent all the same, unless their readers wait for a task that a
-failure holds. That can last for days.
+memory of the tasks that read them. Live records are sent all the same, unless a failure holds a task that is connected
+with this one through internal topics. That can last for days.
 """
 
 from collections import deque
@@ -31,7 +31,7 @@ class SentAhead:
         """Limit this task to an equal share of `AHEAD_RECORDS` among the `sender_count` senders to `topics`."""
         self.topics = topics
         self.awaits_held_task = False
-        """Whether their readers waited for a task that a failure holds, when that was last looked at."""
+        """Whether a failure held a task that is connected with this one, when that was last looked at."""
         self._max_records = AHEAD_RECORDS // sender_count
         self._sent: deque[tuple[int, int]] = deque()  # for each commit: the stream time after it, and its record count
         self._record_count = 0
@@ -68,3 +68,8 @@ class SentAhead:
     def is_too_large(self) -> bool:
         """Whether the task is too many records ahead of the slowest sender, so that it must wait in a replay."""
         return self._record_count > self._max_records
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the task must send no more until a failure has ended, not even live records."""
+        return self.awaits_held_task and self.is_too_large

@@ -28,7 +28,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.progress import DueStep
 from redbroker.base.troubles import Owner, Troubles
 from redbroker.features.streams.run.outputs.delivery import Delivery
-from redbroker.features.streams.storage.stored_task import Changes, StoredTask
+from redbroker.features.streams.storage.stored_task import Changes, Standstill, StoredTask
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -198,11 +198,11 @@ class Commits:
         """Note the last record that was read from an internal topic. The next commit fails if the topic has lost it."""
         self._unchecked_reads[record.topic] = record
 
-    async def mark_held(self) -> None:
-        """Let other tasks know that a failure holds this one. If Redis fails, the next call tries again."""
+    async def mark(self, standstill: Standstill) -> None:
+        """Let other tasks know why this one stands still. If Redis fails, the next call tries again."""
         with contextlib.suppress(KafkaError):
             await self.wait_until_stored()  # a commit that ends later would cancel it
-            await self._stored.mark_held()
+            await self._stored.mark(standstill)
 
     async def are_lost(self) -> bool:
         """Return whether Redis lacks a commit that it has confirmed. Raises KafkaError."""

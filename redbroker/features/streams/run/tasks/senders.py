@@ -45,7 +45,7 @@ class SenderProgress:
     causes        for messages: by time, what has moved the stream time of a sender there
     sent_ms       by partition: the time before which each of them will send no more records
     waiting       the partitions of those whose own time waits for a partition
-    is_held       a failure holds one of them, or a task before them
+    is_held       one of them, or a task before them, is held by a failure or paused for one
     """
 
     behind: dict[int, int] = field(default_factory=dict)
@@ -99,6 +99,7 @@ class TaskSnapshot(NamedTuple):
     progress_ms   like `sent_ms`, but without the records that it may still get from a partition for which it waits
     is_waiting    whether it waits for such a partition
     is_held       whether a failure holds it
+    is_paused     whether it sends no more, because a failure holds another task
     """
 
     sent_ms: Mapping[str, int]
@@ -115,6 +116,7 @@ class TaskSnapshot(NamedTuple):
     progress_ms: Mapping[str, int] = MappingProxyType({})
     is_waiting: bool = False
     is_held: bool = False
+    is_paused: bool = False
 
 
 class CatchUpTracker:
@@ -252,7 +254,7 @@ class Survey:
                 result.behind[partition] = sent_ms
             result.fastest_ms = max(result.fastest_ms, sent_ms)
             result.causes |= snapshot.causes
-            result.is_held |= snapshot.is_held
+            result.is_held |= snapshot.is_held or snapshot.is_paused
             tracker = self._trackers[topic, partition]
             delivered = snapshot.delivered_commit if snapshot.outbox_size else math.inf
             tracker.observe(observed_s, reached, targets, snapshot.commit, delivered)

@@ -108,11 +108,11 @@ class Task:
             (subtopology.name, partition),
             self._failures,
             clock,
-            announce=self.commits.mark_held,
+            announce=partial(self.commits.mark, "failed"),
             on_end=self._resume_reading,
         )
         self.has_held_sender = False
-        """Whether a failure held a task upstream, when that was last looked at."""
+        """Whether a task upstream was held or paused, when that was last looked at."""
         self._on_room: Callable[[str], None] = lambda topic: None
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
@@ -496,6 +496,8 @@ class Task:
                 await self._processor.advance()
                 context.batch.choose_next(processed_count, duration_s)
             else:
+                if self.ahead.is_paused and len(context.inputs):  # its next records will end the mark
+                    await self.commits.mark("paused")
                 await self._waiter.wait(on_blocked, flush=self.close)
 
     def _take_runs(self, max_count: int) -> Sequence[Run]:
@@ -506,7 +508,7 @@ class Task:
         self._processor.apply_upstream_limits()
         if self.ahead.is_too_large:
             is_replay = self.time.reached_ms < self._clock.now_ms() - LIVE_MS
-            if is_replay or self.ahead.awaits_held_task:
+            if is_replay or self.ahead.is_paused:
                 return []
         if self._pipeline.mixed is not None:
             return self.inputs.take_interleaved(max_count)

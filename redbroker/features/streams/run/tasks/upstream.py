@@ -32,7 +32,7 @@ from redbroker.features.streams.run.tasks.senders import (
 from redbroker.features.streams.state.stored_waits import WAIT_FIELD
 from redbroker.features.streams.state.stream_time import Limit, Passed, StreamTime, read_cause
 from redbroker.features.streams.storage.keys import TaskKeys
-from redbroker.features.streams.storage.stored_task import is_held
+from redbroker.features.streams.storage.stored_task import STANDSTILL_FIELDS, is_marked
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -106,23 +106,15 @@ class Upstream:
     def _update_ahead(self, task: Task, survey: Survey) -> None:
         """Stop counting those records that a task has sent to internal topics which their readers can process now."""
         ahead = task.ahead
-        ahead.awaits_held_task = any(survey.compute_progress(topic).is_held for topic in self._find_met_topics(task))
-        if ahead.awaits_held_task:
+        connected = self._timing.find_connected(task.subtopology)
+        ahead.awaits_held_task = any(snapshot.is_held for part in connected for snapshot in survey.snapshots[part])
+        if ahead.awaits_held_task:  # whatever the other senders do, its records may pile up in front of a reader
             return
         senders = [survey.compute_progress(topic) for topic in self._awaited_topics & ahead.topics]
         times_ms = [sender.get_slowest_other_ms(task.partition) for sender in senders]
         if task.wait.sends_waiting_records:
             times_ms.append(task.wait.usable_ms)
         ahead.release_until(min(times_ms, default=math.inf))
-
-    def _find_met_topics(self, sender: Task) -> set[str]:
-        """Return the internal topics for which the records of a task wait: all that their readers await."""
-        met_topics: set[str] = set()
-        for reader in self._timing.subtopologies:
-            awaited_topics = {source.topic for source in reader.sources if source.is_awaited}
-            if not awaited_topics.isdisjoint(sender.ahead.topics):
-                met_topics |= awaited_topics
-        return met_topics
 
     def _update_limit(
         self, task: Task, latest_ms: int, rows: RowLimits, passed: Passed, survey: Survey, began_ms: int
@@ -206,8 +198,7 @@ class Upstream:
             if task.holds_results:
                 senders.update(timing.get_peers(task.subtopology))
         for task in tasks_far_ahead:
-            senders.add(task.subtopology)
-            senders.update(timing.sender_by_topic[topic] for topic in self._find_met_topics(task))
+            senders.update(timing.find_connected(task.subtopology))
         subtopologies = list(timing.find_needed(senders))
         began_s = asyncio.get_running_loop().time()
         all_snapshots = await asyncio.gather(*map(self._load_snapshots, subtopologies))
@@ -228,7 +219,7 @@ class Upstream:
         storage = self._engine.storage
         input_topics = [source.topic for source in subtopology.sources]
         output_topics = self._timing.list_internal_outputs(subtopology)
-        fields = ["cause", "commit", "delivered", "time", "seen", "wanted", "due", "reached", "failed", WAIT_FIELD]
+        fields = ["cause", "delivered", "time", "seen", "wanted", "due", "reached", WAIT_FIELD, *STANDSTILL_FIELDS]
         fields += (f"in {topic}" for topic in input_topics)
         for topic in output_topics:
             fields += f"sent {topic}", f"held {topic}", f"reached {topic}"
@@ -279,7 +270,8 @@ def _decode_snapshot(
         reached_ms=int(stored["reached"] or -1),
         progress_ms={topic: int(stored[f"reached {topic}"] or -1) for topic in output_topics},
         is_waiting=bool(stored[WAIT_FIELD]),
-        is_held=is_held(stored["commit"], stored["failed"]),
+        is_held=is_marked(stored, "failed"),
+        is_paused=is_marked(stored, "paused"),
     )
 
 
