@@ -1,6 +1,6 @@
 """Checks the corrected value of a dead letter, and encodes it, for the commands and the console.
 
-A group without a dead-letter topic stops at a value that it cannot decode. So such a value is not sent unasked.
+A value that a group cannot decode holds up its key, or a stream task. So such a value is not sent unasked.
 """
 
 import base64

@@ -28,7 +28,7 @@ class LeftOutRows:
     """The values that later operations still have of rows whose last change was left out.
 
     There is one store for all operations of a task. A field has a list, because rows can have equal values.
-    `are_possible` is False if the task has no such rows, and stops at failures.
+    `are_possible` is False if the task has no such rows, and skips no failures.
     """
 
     def __init__(self, store: Store, subtopology: Subtopology) -> None:
