@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.groups import GroupSnapshot
 
 
+ORDER_NOTE = (
+    "If you send a dead letter back, it runs after the later records of its key. To keep their order, fix the error"
+    " instead."
+)
 OUTAGE_WARNING = (
     "The service waits for an outage, after which its records go on by themselves. Give this one up only if the fault"
     " is its own."

@@ -33,6 +33,7 @@ CHECKED_MAX = 100
 """So many dead letters of one repair are traced."""
 UNFINISHED_STATES = ("waiting", "running", "delayed", "retrying")
 CORRECTION_WARNING = "If its value was corrected, an inbox takes the original for a new event, and does not skip it."
+ORDER_WARNING = "A record that runs again comes after the later records of its key, and can overwrite their results."
 PART_WARNING = "Results can come twice: only a part of the record has failed, but a corrected value replaces all of it."
 
 
@@ -105,6 +106,11 @@ async def _read_resent_copies(cluster: Cluster, evidence: Evidence, may_read: Ca
     return reader.copies
 
 
+def _warn_of_order(copies: Sequence[Copy]) -> list[str]:
+    """Return the warning about the order if one of these records has a key, and otherwise nothing."""
+    return [ORDER_WARNING] if any(copy.record.key for copy in copies) else []
+
+
 def _describe_failed_check(error: KafkaError) -> str:
     return f"It is not known whether this repeats an earlier repair: {error.code.name}."
 
@@ -126,7 +132,7 @@ async def check_reruns(
     try:
         evidence = await _load_evidence(cluster, [copy], may_read)
     except KafkaError as error:
-        return {group: Findings([_describe_failed_check(error)]) for group in groups}
+        return {group: Findings([_describe_failed_check(error), *_warn_of_order([copy])]) for group in groups}
     lines = build_lines(cluster, evidence)
     outcomes = {outcome.group: outcome for line in lines for outcome in line.outcomes}
     return {group: _judge_rerun(copy, outcomes.get(group, Outcome(group, "unknown")), evidence) for group in groups}
@@ -142,6 +148,7 @@ def _judge_rerun(copy: Copy, outcome: Outcome, evidence: Evidence) -> Findings:
     findings = Findings([f"In the group {group}, the state of {copy.position} is: {outcome.state}."])
     if outcome.detail:
         findings.notes.append(outcome.detail)
+    findings.notes += _warn_of_order([copy])
     if outcome.resend_command:
         findings.notes.append(f"After a rerun, it still counts as skipped. Better use `{outcome.resend_command}`.")
     letter = outcome.dead_letter
@@ -190,6 +197,7 @@ async def check_resend(
             " you have also handled these records in another way, such as `group rerun`."
         )
     copies = [classify_record(topic, letter.partition, letter.record) for letter in unsent_letters[:CHECKED_MAX]]
+    findings.notes += _warn_of_order(copies)
     try:
         evidence = await _load_evidence(cluster, copies, may_read)
     except KafkaError as error:

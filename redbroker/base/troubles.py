@@ -24,6 +24,8 @@ SKIPPED_S = 600.0
 TROUBLES_MAX = 1_000
 EXPIRED = "expired"
 """The cause of work that is dropped as the program has planned. It is listed, but needs no person."""
+HELD_TASK = "held task"
+"""The cause of a task of a stream application that waits until its failed work succeeds."""
 LONG_CALL = "long_call"
 """The cause of a call that may hang, or may only be slow. It is listed, but needs no person."""
 RETRIES = "retries"

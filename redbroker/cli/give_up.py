@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from redbroker.admin.giving_up import OUTAGE_WARNING, plan_give_up
+from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING, plan_give_up
 from redbroker.admin.giving_up_outcome import give_up_and_wait
 from redbroker.admin.reports.waiting_keys import parse_position
 from redbroker.base.logs import escape_controls
@@ -30,6 +30,8 @@ def confirm_and_give_up(
         print_note(escape_controls(f"it fails with {row['error']}"))
         if row["records"] > 1:
             print_note(f"{format_count(row['records'] - 1, 'later record')} of its key will be handled without it")
+    if row is None or row["key"]:
+        print_note(ORDER_NOTE)
     if plan.is_outage:
         print_note(OUTAGE_WARNING)
     details = {"group": group, "topic": topic, "partition": partition, "offset": offset}

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from redbroker.admin.giving_up import OUTAGE_WARNING
+from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING
 from redbroker.admin.key_requests import (
     KeyPlan,
     count_records,
@@ -79,5 +79,6 @@ def _print_notes(plan: KeyPlan) -> None:
         print_note(escape_controls(f"keys fail with {cause}"))
     if plan.request.action == "give-up":
         print_note("later records of these keys will be handled without those that are given up")
+        print_note(ORDER_NOTE)
         if any(row["is_outage"] for row in plan.rows):
             print_note(OUTAGE_WARNING)

@@ -3,7 +3,9 @@
 import asyncio
 from typing import TYPE_CHECKING, TypedDict
 
-from redbroker.admin.wording import format_size
+from redbroker.admin.reports.held_tasks import HeldTasksRow, load_held_tasks
+from redbroker.admin.wording import format_duration, format_size
+from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns
 from redbroker.cli.streams_plan_view import format_span
@@ -29,8 +31,9 @@ class StoreSummary(TypedDict):
 
 
 class SnapshotWithStores(ApplicationSnapshot):
-    """A snapshot with the sizes of its stores. If they are measured, its tasks have the key `bytes`, too."""
+    """A snapshot with its held tasks and the sizes of its stores. If these are measured, its tasks have `bytes`."""
 
+    held: list[HeldTasksRow]
     stores: list[StoreSummary]
 
 
@@ -42,7 +45,7 @@ async def load_snapshot(engine: Engine, application: Application, *, measure_sto
         for subtopology in application.parts:
             tasks = [task for task in state["tasks"] if task["subtopology"] == subtopology.name]
             stores += await _measure_subtopology(engine, application.id, subtopology, tasks)
-    return {**state, "stores": stores}
+    return {**state, "held": await load_held_tasks(engine, application.id), "stores": stores}
 
 
 async def _measure_subtopology(
@@ -77,13 +80,16 @@ async def _measure_task(
 
 
 def render(application: Application, state: SnapshotWithStores) -> RenderableType:
-    """Return the page of `streams describe`: a headline, the graph, tasks, waits, stores, and dropped records."""
+    """Return the page of `streams describe`: headline, held tasks, graph, tasks, waits, stores, dropped records."""
     from rich.console import Group as Lines
+    from rich.text import Text
 
     task_rows = [_build_task_row(task) for task in state["tasks"]]
     columns = ("store", "subtopology", "kind", "entries")
     store_rows = [select_columns(row, columns) | {"memory": format_size(row["bytes"])} for row in state["stores"]]
     lines: list[RenderableType] = [_format_headline(application.id, state)]
+    for held in state["held"]:
+        lines += ["", Text(escape_controls(_format_held(held)))]
     if task_rows:
         lines += ["", *str(application).splitlines()]
     for rows in (task_rows, _build_wait_rows(application, state), store_rows, state["dropped"], state["joins"]):
@@ -111,6 +117,13 @@ def _format_headline(application_id: str, state: ApplicationSnapshot) -> str:
         parts.append(f"{format_count(unmatched_count, 'record')} without a row")
     parts += [f"{topic} is deleted" for topic in state["missing_topics"]]
     return "  ".join(parts)
+
+
+def _format_held(held: HeldTasksRow) -> str:
+    """Return how many tasks failures hold in one process, the oldest failure, and the way out."""
+    tasks = format_count(held["tasks"], "held task")
+    reason = held["reason"].rstrip(".")
+    return f"{tasks} in {held['process']}, the oldest for {format_duration(held['held_s'])}: {reason}. {held['remedy']}"
 
 
 def _build_wait_rows(application: Application, state: ApplicationSnapshot) -> list[dict[str, object]]:

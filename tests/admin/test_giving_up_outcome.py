@@ -11,6 +11,7 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 from redbroker import Connection, Producer, RedBroker, Retry
+from redbroker.admin.giving_up import ORDER_NOTE
 from redbroker.admin.reports.problems import waiting_work
 from redbroker.app.handlers import key_reporter
 from redbroker.app.topics.creation import AppTopics
@@ -142,7 +143,9 @@ def test_a_waiting_key_is_shown_and_given_up(teams: Teams, scheme: str, monkeypa
             assert "lists no key" in commands.error(f"group give-up {name} {wrong_position} --yes")
         assert "TOPIC:PARTITION:OFFSET" in commands.error(f"group give-up {name} 0:0 --yes")
         [advice] = re.findall(r"redbroker (group give-up .*)", description)
-        assert "outage" not in description + commands(advice, "--dry-run").err
+        notes = commands(advice, "--dry-run").err
+        assert "outage" not in description + notes
+        assert ORDER_NOTE in notes
         assert "dead letter in" in commands.out(f"group give-up {name} {name}:0:3 --yes")  # no commit can pass it
         assert shop.list_keys() == [("kim", 2)]
         shop.failing.clear()
@@ -306,7 +309,9 @@ def test_the_console_shows_and_gives_up_with_the_same_permissions(teams: Teams) 
         site.run(lambda connection: allow(connection, name, ResourceType.TOPIC, Operation.READ))
         wait_until(lambda: "Give up" in load_page(), WAIT_S)
         assert ">kim<" in load_page()
-        assert "ConnectionError: &lt;b&gt;" in as_alice(site, "GET", path).text
+        question = as_alice(site, "GET", path).text
+        assert "ConnectionError: &lt;b&gt;" in question
+        assert ORDER_NOTE in question
         assert not shop.handled
         assert as_alice(site, "POST", path).status_code == 303
         wait_until(lambda: shop.handled == ["kim-2"] and "Waiting keys" not in load_page(), WAIT_S)

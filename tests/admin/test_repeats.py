@@ -10,7 +10,7 @@ from redbroker import Connection, RedBroker
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.repeats import check_resend
+from redbroker.admin.repeats import ORDER_WARNING, check_resend
 from redbroker.admin.reports import catalog
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.interface import require_redis
@@ -28,11 +28,11 @@ RERUN = "group rerun billing orders:0:0 --yes"
 class Shop:
     """Two groups have failed on one order, each with its own dead-letter topic. `successes` counts by group."""
 
-    def __init__(self, teams: Teams) -> None:
+    def __init__(self, teams: Teams, *produce_options: str) -> None:
         self.teams = teams
         self.successes = Counter[str]()
         teams.redis.out("topic create orders -p 1")
-        teams.redis.out("produce orders --file", teams.file("record", "tea\n"))
+        teams.redis.out("produce orders --file", teams.file("record", "tea\n"), *produce_options)
         self._is_broken = True
         self.serve()
         self._is_broken = False
@@ -177,3 +177,10 @@ async def test_a_resend_is_refused_if_a_group_that_was_behind_has_handled_a_rese
         findings = await check_resend(cluster, cluster.get_topics()["late.dlq"], selection, may_read=lambda _: True)
     assert findings.notes == []
     assert bool(findings.repeats) == (failure_count == 1)
+
+
+@pytest.mark.parametrize("key_options", [["--key-separator", "e"], []], ids=["with a key", "without one"])
+def test_a_repair_warns_of_the_order_of_a_key(tmp_path: Path, valkey: Server, key_options: list[str]) -> None:
+    commands = Shop(Teams(tmp_path, valkey, servers=None), *key_options).teams.redis
+    for line in ("dlq retry billing.dlq --all", "dlq resend billing.dlq 0:0", "group rerun billing orders:0:0"):
+        assert commands(f"{line} --dry-run").err.count(ORDER_WARNING) == bool(key_options)

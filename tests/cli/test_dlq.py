@@ -13,6 +13,7 @@ from redbroker.admin import letter_closers
 from redbroker.admin.dead_letters import letters as dead_letters
 from redbroker.admin.dead_letters import resending, senders
 from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.repeats import ORDER_WARNING
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.client.producer.producer import Producer as CoreProducer
 from redbroker.engine.log.log import Append, Read, ReadResult
@@ -159,7 +160,7 @@ def test_letters_of_a_deleted_topic_are_not_sent(bury: Any) -> None:
     bury(3, first=2)
     result = command("dlq", "resend", "dead", "--all", "--yes")
     assert (result.code, result.out) == (1, "resent 3 records: 3 to orders\n")
-    assert result.err == "redbroker: 2 records not sent: there is no topic gone\n"
+    assert result.err == f"note: {ORDER_WARNING}\nredbroker: 2 records not sent: there is no topic gone\n"
     command("topic", "create", "gone")
     assert command("dlq", "resend", "dead", "--all", "--yes").out == "resent 2 records: 2 to gone\n"
 
@@ -170,7 +171,7 @@ def test_an_undecodable_batch_is_not_resent(bury: Any) -> None:
     result = command("dlq", "resend", "dead", "--all", "--yes")
     assert (result.code, result.out) == (1, "resent 1 record: 1 to orders\n")
     reason = "a whole batch that cannot be decoded, so no consumer could read it"
-    assert result.err == f"redbroker: 1 record not sent: {reason}\n"
+    assert result.err == f"note: {ORDER_WARNING}\nredbroker: 1 record not sent: {reason}\n"
     assert values("orders") == ["v1"]
 
 

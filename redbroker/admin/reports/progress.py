@@ -8,6 +8,7 @@ import orjson
 
 from redbroker.admin.applications import Backlog, is_application_name, load_description
 from redbroker.admin.reports.done import DoneRow, load_done_rows
+from redbroker.admin.reports.held_tasks import load_held_tasks
 from redbroker.admin.reports.share_records import NamedRecord, ShareRecordRow
 from redbroker.admin.reports.skipped import LedgerRow, build_ledger_rows
 from redbroker.admin.reports.waiting_keys import WaitingKeyRow, build_key_rows, load_reports
@@ -62,6 +63,8 @@ class ProgressRow(TypedDict):
     waiting_keys: NotRequired[list[WaitingKeyRow]]
     internal_topics: NotRequired[list[str]]
     """Those of a stream application that the reader may see, if the request has the option `times`."""
+    has_held_tasks: NotRequired[bool]
+    """Whether a failure holds a task of a stream application, if the request has the option `times`."""
     backlog: NotRequired[Backlog]
     """What waits in the internal topics of a stream application, if the request has the option `times`."""
 
@@ -115,7 +118,7 @@ async def load_progress(engine: Engine, extensions: ReportExtensions, request: R
 async def _add_backlog(
     engine: Engine, extensions: ReportExtensions, row: ProgressRow, times_ms: Collection[int], request: ReportRequest
 ) -> None:
-    """Add `internal_topics` to the row of a stream application, and `backlog` if records wait in them.
+    """Add `has_held_tasks` and `internal_topics` to the row of a stream application, and any `backlog` in them.
 
     The rows of other groups stay as they are.
     """
@@ -125,6 +128,7 @@ async def _add_backlog(
     if description is None:
         return
     application = extensions.parse_application(engine, row["group"], description)
+    row["has_held_tasks"] = bool(await load_held_tasks(engine, row["group"]))
     row["internal_topics"] = sorted(filter(request.sees_topic, application.internal_topics))
     backlog = await application.load_backlog(row["topic"], times_ms, is_running=row["members"] > 0)
     if backlog is not None:

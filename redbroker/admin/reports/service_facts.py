@@ -22,7 +22,7 @@ from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.reports.key_reports import KeyReport
-from redbroker.engine.reports.service_reports import FRESH_MS, SeenReport, load_reports
+from redbroker.engine.reports.service_reports import SeenReport, load_reports
 from redbroker.engine.rules.assigned_group import AssignedGroup
 from redbroker.engine.rules.consumer_group import ConsumerGroup
 from redbroker.engine.rules.later_group import LaterGroup
@@ -104,7 +104,7 @@ class ServiceFacts(NamedTuple):
 
     def is_running(self, seen: SeenReport) -> bool:
         """Return whether the process of a report still runs."""
-        return _is_running(seen, self.now_ms)
+        return seen.is_running(self.now_ms)
 
     def list_reports(self) -> list[SeenReport]:
         """Return all reports, the newest first. A remembered one counts as stopped: it is only a copy."""
@@ -168,7 +168,7 @@ async def load_service_facts(
     processes = await load_reports(engine.activity, "processes")
     remembered = await load_reports(engine.activity, "services")
     internal_topics = await _load_internal_topics(engine, extensions)
-    running = {(seen.report.service, seen.report.process) for seen in processes if _is_running(seen, now_ms)}
+    running = {(seen.report.service, seen.report.process) for seen in processes if seen.is_running(now_ms)}
 
     topics = frozenset(engine.topics.all())
     groups = {}
@@ -207,10 +207,6 @@ async def load_service_facts(
         dismissals=await load_dismissals(engine),
         delayed_events=await summarize_topics(engine),
     )
-
-
-def _is_running(seen: SeenReport, now_ms: int) -> bool:
-    return not seen.report.has_stopped and now_ms - seen.time_ms <= FRESH_MS
 
 
 async def _load_internal_topics(engine: Engine, extensions: ReportExtensions) -> dict[str, set[str]]:

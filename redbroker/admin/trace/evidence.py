@@ -244,6 +244,7 @@ class _Round:
         if "internal_topics" in row:
             progress.is_internal = row["topic"] in row["internal_topics"]
             self._reader.add_application(row["group"], row["internal_topics"])
+        progress.has_held_tasks = row.get("has_held_tasks", False)
         if "backlog" in row:
             progress.backlogs = [*progress.backlogs, row["backlog"]]
         if row["is_paused"]:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.trace.lines import Outcome, Repetition
 from redbroker.admin.trace.waiting_keys import describe_waiting_key
+from redbroker.base.command_lines import format_command
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
 from redbroker.base.types import TopicPartition
@@ -79,6 +80,7 @@ class GroupProgress:
     noted_positions: Mapping[TopicPartition, GroupPosition] = field(default_factory=dict)
     """Where it has finished records after `commits`."""
     waiting_keys: Sequence[WaitingKeyRow] = ()
+    has_held_tasks: bool = False
     share_records: Mapping[tuple[int, int], ShareRecordRow] = field(default_factory=dict)
     """By partition and offset."""
     now_ms: float = math.inf
@@ -319,7 +321,7 @@ def _describe_backlog(progress: GroupProgress, deliveries: Sequence[Copy]) -> Ou
     place = f"the internal topic {names}" if names else "an internal topic"
     if "," in names:
         place = f"the internal topics {names}"
-    activity = progress.idle_reason or "The application runs."
+    activity = _explain_wait(progress) or "The application runs."
     if any(times_ms.intersection(backlog["times_ms"]) for backlog in progress.backlogs):
         detail = f"It was read, but a record with its timestamp still waits in {place}. {activity}"
         return Outcome(progress.group, "waiting", detail=detail)
@@ -329,11 +331,19 @@ def _describe_backlog(progress: GroupProgress, deliveries: Sequence[Copy]) -> Ou
     return None
 
 
+def _explain_wait(progress: GroupProgress) -> str:
+    """Return why a group may not get on with its records, or "" if nothing is known."""
+    if progress.idle_reason or not progress.has_held_tasks:
+        return progress.idle_reason
+    command = format_command("streams describe", progress.group)
+    return f"A failure holds tasks of this application. `{command}` shows why."
+
+
 def _describe_unfinished(progress: GroupProgress, copy: Copy) -> Outcome:
     """Return the outcome of a record whose newest open copy is one that the group has not finished."""
     if outcome := describe_waiting_key(progress.group, progress.waiting_keys, copy):
         return outcome
-    waiting = Outcome(progress.group, "waiting", detail=progress.idle_reason)
+    waiting = Outcome(progress.group, "waiting", detail=_explain_wait(progress))
     if copy.kind == "retry" and copy.attempts:
         return replace(
             waiting, state="retrying", attempts=copy.attempts, error=copy.error, due_ms=copy.due_ms, retry=copy.position

@@ -72,11 +72,21 @@ class Failures:
         """By function. The caller adds to it, and if `has_any`, also calls `forget`."""
         self.has_any = False
 
-    def note(self, function: str, work: Hashable, error: BaseException, *, attempt: int, delay_s: float | None) -> None:
+    def note(
+        self,
+        function: str,
+        work: Hashable,
+        error: BaseException,
+        *,
+        attempt: int,
+        delay_s: float | None,
+        is_left_over: bool = False,
+    ) -> None:
         """Count a record or job whose attempt has failed, for the share of its function's work that fails.
 
         The next attempt follows after `delay_s`. None means that there is none, so the work leaves the list of
         problems, but still counts. A planned error, such as `TryAgain`, is no failure, and clears earlier ones.
+        `is_left_over` says that an earlier process has passed over this work, so that its first attempt is a retry.
         """
         if delay_s is None or not is_failure(error):
             self._remove_from_problems(function, work)
@@ -88,7 +98,7 @@ class Failures:
         state = self._functions.setdefault(function, _Function())
         if work not in state.failed:
             # Only a first attempt adds work. When the good work is done, retries alone would look as if all failed.
-            if attempt > 1:
+            if attempt > 1 or is_left_over:
                 return
             state.failed[work] = _FailedWork(now_s, self.success_counts[function], sum(self.success_counts.values()))
         failed = state.failed[work]

@@ -33,6 +33,7 @@ from redbroker.engine.reports.outage_reports import REFRESH_S
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.call.requested_records import RequestedRecords
+    from redbroker.app.handlers.commit.done_notes import DoneNotes
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.app.topics.creation import AppTopics
     from redbroker.client.consumer.consumer import Consumer
@@ -49,6 +50,7 @@ class KeyReporter:
         engine: ClientEngine,
         subscription: Subscription,
         *,
+        done_notes: DoneNotes,
         topics: AppTopics,
         consumer: Consumer,
         executor: Executor,
@@ -57,6 +59,7 @@ class KeyReporter:
         self._engine = engine
         self._group = subscription.group
         self._choose_dlq = partial(topics.choose_dead_letter_topic, subscription)
+        self._done_notes = done_notes
         self._consumer = consumer
         self._executor = executor
         self._requested_records = requested_records
@@ -130,7 +133,7 @@ class KeyReporter:
         These answers are stored only while a request is unfinished, or if they have changed.
         """
         self._requests.update_answers()
-        keys = _choose_keys(self._executor)
+        keys = _choose_keys(self._executor, self._done_notes)
         await self._store_former_keys(member_id, keys)
         key_report = KeyReport(self._executor.waiting_key_count, self._choose_dlq(), keys)
         reports = {member_id + NAME_SUFFIX: encode_key_report(key_report)}
@@ -157,7 +160,7 @@ class KeyReporter:
         self._keys_needing_fix = [key for key in keys if key.needs_fix(time.time() * 1000)]
 
 
-def _choose_keys(executor: Executor) -> list[ReportedKey]:
+def _choose_keys(executor: Executor, done_notes: DoneNotes) -> list[ReportedKey]:
     """Return the waiting keys to show to operators: the oldest of each cause in turn.
 
     A cause is an error without its message. So a frequent error does not hide a rare one. Keys whose dead letter is
@@ -177,12 +180,12 @@ def _choose_keys(executor: Executor) -> list[ReportedKey]:
     key_lists = []
     for (cause, _), keys in candidates.items():
         oldest = heapq.nsmallest(KEYS_MAX, keys, key=lambda key: key.since_ms)
-        key_lists.append([_describe_key(key, cause, counts[cause]) for key in oldest])
+        key_lists.append([_describe_key(key, cause, counts[cause], done_notes) for key in oldest])
     key_lists.sort(key=lambda keys: keys[0].since_ms)
     return take_turns(key_lists)
 
 
-def _describe_key(key: WaitingKey, cause: str, cause_count: int) -> ReportedKey:
+def _describe_key(key: WaitingKey, cause: str, cause_count: int, done_notes: DoneNotes) -> ReportedKey:
     """Return a waiting key for the report, without secrets. In all, `cause_count` keys wait for the same cause."""
     return ReportedKey(
         topic=key.partition.topic,
@@ -198,4 +201,5 @@ def _describe_key(key: WaitingKey, cause: str, cause_count: int) -> ReportedKey:
         cause_count=cause_count,
         due_ms=None if key.is_outage else round(time.time() * 1000) + key.backoff_left_ms,
         refusal=hide_secrets(key.refusal),
+        is_left_over=done_notes.is_left_over(key.partition, key.offset),
     )

@@ -172,6 +172,7 @@ class SubscriptionRunner(Runner):
         self._key_reporter = KeyReporter(
             engine,
             subscription,
+            done_notes=self._done_notes,
             topics=instance.topics,
             consumer=consumer,
             executor=self.executor,
@@ -438,6 +439,7 @@ class SubscriptionRunner(Runner):
             send_memory=self.send_memory,
             problems=self.failed_work,
             dead_letters=dead_letters,
+            done_notes=self._done_notes,
         )
         decoder = RecordDecoder(
             subscription,

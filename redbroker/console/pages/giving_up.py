@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.giving_up import OUTAGE_WARNING, plan_give_up
+from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING, plan_give_up
 from redbroker.admin.key_requests import plan_key_request
 from redbroker.admin.reports.waiting_keys import parse_position
 from redbroker.console.access import Permission
@@ -32,6 +32,7 @@ async def show_give_up(request: Request) -> Response:
         escape_invisible=escape_invisible,
         position=position,
         row=plan.row,
+        order_note=ORDER_NOTE,
         warning=OUTAGE_WARNING if plan.is_outage else None,
     )
 

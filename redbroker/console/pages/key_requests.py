@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.giving_up import OUTAGE_WARNING
+from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING
 from redbroker.admin.key_requests import (
     KeyPlan,
     describe_outcomes,
@@ -42,6 +42,7 @@ async def show_plan(request: Request) -> Response:
         causes=[escape_invisible(cause) for cause in dict.fromkeys(row["cause"] or "" for row in plan.rows)],
         gives_up=gives_up,
         query=request.url.query,
+        order_note=ORDER_NOTE,
         warning=OUTAGE_WARNING if gives_up and any(row["is_outage"] for row in plan.rows) else None,
     )
 

@@ -49,6 +49,8 @@ class ReportedKey(NamedTuple):
     """When its next attempt comes. None in an outage, where only a few keys are tried."""
     refusal: str = ""
     """Why its dead letter or its copy for a retry topic cannot be stored, if it waits for that."""
+    is_left_over: bool = False
+    """Whether an earlier owner of the partition has left its record unfinished, and has done later ones."""
 
     @property
     def position(self) -> tuple[str, int, int]:
@@ -110,10 +112,11 @@ def _decode_key(row: object) -> ReportedKey | None:
     match row:
         case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), _, *_]:
             if 0 <= since_ms <= TIME_MS_MAX:
-                key = ReportedKey._make([*row, ""][: len(ReportedKey._fields)])  # 0.12.0 reports no refusal
+                key = ReportedKey(*row[: len(ReportedKey._fields)])  # 0.12.0 reports no field after `due_ms`
                 has_due_time = isinstance(key.due_ms, int) and 0 <= key.due_ms <= TIME_MS_MAX
                 refusal = key.refusal if isinstance(key.refusal, str) else ""
-                return key._replace(due_ms=key.due_ms if has_due_time else None, refusal=refusal)
+                due_ms = key.due_ms if has_due_time else None
+                return key._replace(due_ms=due_ms, refusal=refusal, is_left_over=key.is_left_over is True)
     return None
 
 

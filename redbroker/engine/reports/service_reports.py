@@ -137,6 +137,10 @@ class SeenReport(NamedTuple):
     time_ms: int
     report: ServiceReport
 
+    def is_running(self, now_ms: int) -> bool:
+        """Return whether its process still runs."""
+        return not self.report.has_stopped and now_ms - self.time_ms <= FRESH_MS
+
 
 def encode_report(report: ServiceReport) -> bytes:
     """Return a report as JSON within `REPORT_BYTES_MAX`. Of too many topics, the quietest ones are left out."""

@@ -8,7 +8,7 @@ from redbroker import Context, RedBroker, Retry
 from redbroker.admin.dead_letters.resending import Selection, resend
 from redbroker.admin.dead_letters.senders import RedisSender
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.repeats import check_reruns, check_resend
+from redbroker.admin.repeats import ORDER_WARNING, check_reruns, check_resend
 from redbroker.admin.trace.outcomes import MAYBE_HANDLED_AGAIN, NOT_COMMITTED, WAITS_AGAIN
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.cli.trace_view import _render_outcome
@@ -156,6 +156,7 @@ async def test_a_dead_letter_behind_a_waiting_record_may_be_handled_again_unless
             letters = cluster.get_topics()["orders.dlq"]
             selection = Selection(only_failed_group=True)
             findings = await check_resend(cluster, letters, selection, may_read=cluster.is_readable)
+            findings.notes.remove(ORDER_WARNING)
             assert all(outcome.detail in note for note in findings.notes)
             return outcome.detail, len(findings.notes), len(findings.repeats)
 
@@ -167,7 +168,7 @@ async def test_a_dead_letter_behind_a_waiting_record_may_be_handled_again_unless
         assert await examine() == (("", 0, 0) if is_noted else (WAITS_AGAIN, 0, 1))
         errors.clear()
         async with build_service():
-            await asyncio.sleep(10)
+            await asyncio.sleep(200)  # the backoff outlasts the restart
         assert successes == (["slow"] if is_noted else ["slow", "behind"])
         assert await examine() == (("", 0, 0) if is_noted else (MAYBE_HANDLED_AGAIN, 1, 0))
 

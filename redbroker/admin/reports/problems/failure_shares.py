@@ -74,7 +74,8 @@ def _add_held_records(facts: ServiceFacts, reports: Sequence[ServiceReport]) -> 
     """Return reports in which the records behind failed keys count as failed, and for how long those have gathered.
 
     A key that waits is seldom tried, so the failed calls alone understate how much work fails. The held records of a
-    group and topic are added once: to its `FailureShare` with the most failures.
+    group and topic are added once: to its `FailureShare` with the most failures. A key that an earlier process has left
+    over does not count, because the work that has succeeded beside it is no longer known.
     """
     shares_by_reader = defaultdict[tuple[str, str], list[FailureShare]](list)
     for report in reports:
@@ -83,7 +84,7 @@ def _add_held_records(facts: ServiceFacts, reports: Sequence[ServiceReport]) -> 
     replacements: dict[int, FailureShare] = {}  # by identity, because two processes can report equal shares
     longest_s = 0.0
     for (group, topic), shares in shares_by_reader.items():
-        keys = [key for key in _list_keys(facts, group, topic) if key.needs_fix(facts.now_ms)]
+        keys = [key for key in _list_keys(facts, group, topic) if key.needs_fix(facts.now_ms) and not key.is_left_over]
         held_count = sum(key.record_count for key in keys) - _count_failed(shares)
         if held_count <= 0:
             continue

@@ -21,6 +21,7 @@ from redbroker.app.handlers.call.record_outages import RecordOutages
 from redbroker.app.handlers.call.requested_records import RequestedRecords
 from redbroker.app.handlers.call.retry_log import RetryLog
 from redbroker.app.handlers.call.send_memory import SendMemory
+from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.app.handlers.order.partition_work import Failure
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
@@ -28,7 +29,7 @@ from redbroker.app.sending.result_buffer import CopySender, ResultBuffer
 from redbroker.app.sending.sender import Sender
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import choose_retry_topic
-from redbroker.base.types import format_record_position
+from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.failure_headers import (
     AT_FAULT_HEADER,
     RetriedRecord,
@@ -68,6 +69,7 @@ class FailedAttempts:
         send_memory: SendMemory,
         problems: Failures,
         dead_letters: DeadLetters,
+        done_notes: DoneNotes,
     ) -> None:
         self._subscription = subscription
         self._retry = subscription.retry
@@ -80,6 +82,7 @@ class FailedAttempts:
         self._send_memory = send_memory
         self._problems = problems
         self._dead_letters = dead_letters
+        self._done_notes = done_notes
         self._retry_log = RetryLog(subscription, chain.failure_log)
 
     def has_next_attempt(self, failed: FailedRecord) -> bool:
@@ -188,7 +191,8 @@ class FailedAttempts:
         origin = find_earlier_attempts(record, self._subscription.topic.name)
         position = (origin.partition, origin.offset)
         delay_s = self._retry.pause_s(attempt) if has_next_attempt else None
-        self._problems.note(function, position, error, attempt=attempt, delay_s=delay_s)
+        is_left_over = self._done_notes.is_left_over(TopicPartition(record.topic, record.partition), record.offset)
+        self._problems.note(function, position, error, attempt=attempt, delay_s=delay_s, is_left_over=is_left_over)
         goes_to_retry_topic = has_next_attempt and not self._retry.keep_order
         if goes_to_retry_topic:  # with `keep_order`, operators see it among the waiting keys instead
             self._problems.note_retry(function, position, error, self._retry, attempt)

@@ -228,6 +228,11 @@ class DoneNotes:
             return False
         return notes.backlog.has_ever_put_back or notes.inherited is not None or notes.own_end > 0
 
+    def is_left_over(self, partition: TopicPartition, offset: int) -> bool:
+        """Return whether an earlier owner has left a record unfinished, and has done later ones of its partition."""
+        notes = self._partitions.get(partition)
+        return notes is not None and notes.inherited is not None and offset < notes.inherited.done.end
+
     def is_held(self, partition: TopicPartition, offset: int) -> bool:
         """Return whether the record at `offset`, once it is done, cannot be committed until a waiting record is done.
 

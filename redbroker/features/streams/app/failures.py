@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING
 from redbroker.app.calls.outage_watch import format_reason
 from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
 from redbroker.base.tracebacks import release_frames
-from redbroker.base.troubles import SKIPPED_S, Line, Owner, TroubleKey, Troubles
+from redbroker.base.troubles import HELD_TASK, SKIPPED_S, Line, Owner, TroubleKey, Troubles
 from redbroker.base.types import ConsumerRecord, format_record_position
+from redbroker.client.errors import DeserializationError
 from redbroker.client.failure_headers import build_failure_headers, parse_history
+from redbroker.client.serializers import decode_record
 from redbroker.client.values.any_value import ANY, decode_value
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.features.streams.app.repetition import find_repetition
@@ -66,6 +68,16 @@ def suggest_string_values(source: Source, record: ConsumerRecord, error: Excepti
     if isinstance(value, str) or value != error.obj:
         return ""
     return f"The value is read as JSON. If all values are text: value=str for the stream of {source.topic}"
+
+
+def _advise_correction(own_sources: Sequence[Source], record: ConsumerRecord, error: Exception) -> str:
+    """Return what to correct in the program. Blame a function only if the error has passed through one."""
+    try:
+        for source in own_sources:
+            decode_record(record, source.key, source.value)
+    except DeserializationError:
+        return "The record cannot be decoded. If its declared type is wrong, correct that."
+    return "Correct the function." if format_error_location(error) else "If your code is at fault, correct it."
 
 
 def _format_sources(sources: Sequence[Source]) -> str:
@@ -195,8 +207,8 @@ class StreamFailures(Failures):
         holding_sources = [source for source in origins if source.on_failure == "raise"]
         if holding_sources:
             remedy = (
-                "Correct the function. If the record can never succeed, deploy with dlq=… or on_failure='skip' for"
-                f" {_format_sources(holding_sources)}."
+                f"{_advise_correction(own_sources, record, error)} If the record can never succeed, deploy with dlq=…"
+                f" or on_failure='skip' for {_format_sources(holding_sources)}."
             )
             if hint:
                 remedy = f"{hint}. {remedy}"
@@ -250,7 +262,7 @@ class StreamFailures(Failures):
         self._troubles.end(self._build_key(hold), line if hold.has_succeeded else None)
 
     def _build_key(self, hold: Hold) -> TroubleKey:
-        return TroubleKey(Owner(self._application_id), "held task", hold)
+        return TroubleKey(Owner(self._application_id), HELD_TASK, hold)
 
     def _name_task(self, hold: Hold) -> str:
         subtopology_name, partition = hold.task_name

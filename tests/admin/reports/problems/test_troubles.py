@@ -5,7 +5,7 @@ import logging
 import re
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
@@ -521,3 +521,36 @@ async def test_jobs_that_wait_for_memory_in_a_send_are_named(
             valkey.command("CONFIG", "SET", "maxmemory", 0)
         assert problem["sentence"] == "Queue reports has work that stands still"
         await wait_for(valkey, "stalled", lambda problem: problem is None)
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_after_a_restart_only_new_records_show_that_all_work_fails(valkey: Server) -> None:
+    def build_app() -> RedBroker:
+        app = RedBroker(valkey.url, service_name="shop")
+
+        @app.topic("orders", key=str, value=str, partitions=1).subscribe(group="billing")
+        async def bill(country: str) -> None:
+            if country == "IT":
+                raise KeyError(country)
+
+        return app
+
+    async def send_and_list(app: RedBroker, country: str, keys: Iterable[int]) -> set[tuple[str, str]]:
+        for key in keys:
+            await app.send("orders", country, key=str(key))
+        await asyncio.sleep(70)
+        engine: Any = app.connection.engine
+        problems = (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))["problems"]
+        return {(problem["kind"], problem["severity"]) for problem in problems}
+
+    async with build_app() as app:
+        for key in [*range(16)] * 2:
+            await app.send("orders", "IT", key=str(key))
+        await send_and_list(app, "DE", range(100, 140))
+    async with build_app() as app:
+        for new_keys in ([], [200]):  # one new failure does not make the old ones count
+            problems = await send_and_list(app, "IT", new_keys)
+            assert "waiting_keys" in dict(problems)
+            assert "failing" not in dict(problems)
+        assert ("failing", "critical") in await send_and_list(app, "IT", range(300, 316))

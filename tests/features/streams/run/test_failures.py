@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, tumbling
+from redbroker import Producer, RedBroker, tumbling
 from redbroker.app.testing.app_test import AppTest
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.failure_headers import parse_history
@@ -92,6 +92,25 @@ async def test_a_table_that_is_looked_up_does_not_decide_about_failures_behind_t
         assert await t.sent("in.dlq") == [b"0"]
         first_result, *_ = await t.sent("out")
         assert first_result == b"0.5"
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [
+        (b"{", "The record cannot be decoded. If its declared type is wrong, correct that."),
+        (b"{}", "Correct the function."),
+        (b'{"n": "x"}', "If your code is at fault, correct it."),
+    ],
+)
+async def test_a_function_is_blamed_only_for_its_own_error(value: bytes, advice: str) -> None:
+    app = RedBroker(application_id="test")
+    app.topic("out", value=int)
+    app.stream("in", value=dict, partitions=1).map(lambda row: row["n"]).to("out")
+    async with app.test() as t, Producer(app.connection) as producer:
+        await producer.send("in", value, timestamp_ms=NOW_MS)
+        await t.advance(1)
+        assert t.failures
+        assert f"tries again. {advice} If the record" in app.health()["streams"]["problem"]
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from redbroker import KafkaError, RedBroker, tumbling
 from redbroker.admin.giving_up import plan_give_up
@@ -13,8 +14,11 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
 from redbroker.app.hosting.feature_metrics import build_stream_metrics
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
+from redbroker.cli.streams_view import load_snapshot, render
+from redbroker.features.streams.admin.applications import load_application
 from redbroker.features.streams.run.outputs import ahead
 from redbroker.features.streams.run.tasks import sorted_input
+from tests.admin.trace.tracing import trace
 from tests.features.streams.results.reading import Reader
 from tests.support.servers import Server
 from tests.support.streams import send_together
@@ -202,3 +206,20 @@ async def test_operators_see_a_held_task_and_a_deploy_ends_it_without_late_recor
         reader = Reader(app, start_ms)
         assert await reader.read_stream("counts") == [("all@0/1000", first_count), ("all@5000/6000", 1)]
         assert await reader.count_late() == 0
+
+
+@pytest.mark.parametrize("number", [0, 1])
+async def test_describe_and_trace_show_a_held_task(valkey: Server, number: int) -> None:
+    async with create_windows_app(valkey.url, Bug()) as app:
+        await app.send("in", number, key="ann", partition=0)
+        await asyncio.sleep(40)
+        cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
+        application = await load_application(cluster.engine, "shop")
+        screen = Console(width=1000, record=True)
+        screen.print(render(application, await load_snapshot(cluster.engine, application)))
+        page = screen.export_text()
+        [line] = (await trace(cluster, "ann")).lines
+    is_held = number == 0
+    assert ("1 held task in " in page) == is_held
+    assert ("in:0:0 cannot be processed: ValueError: zero is wrong" in page) == is_held
+    assert ("`redbroker streams describe shop` shows why" in str(line.outcomes)) == is_held
