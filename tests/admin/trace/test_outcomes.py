@@ -169,7 +169,7 @@ async def test_a_dead_letter_behind_a_waiting_record_may_be_handled_again_unless
         errors.clear()
         async with build_service():
             await asyncio.sleep(200)  # the backoff outlasts the restart
-        assert successes == (["slow"] if is_noted else ["slow", "behind"])
+        assert successes == (["slow"] if is_noted else ["behind", "slow"])
         assert await examine() == (("", 0, 0) if is_noted else (MAYBE_HANDLED_AGAIN, 1, 0))
 
 
