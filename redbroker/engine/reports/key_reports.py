@@ -112,7 +112,8 @@ def _decode_key(row: object) -> ReportedKey | None:
     match row:
         case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), _, *_]:
             if 0 <= since_ms <= TIME_MS_MAX:
-                key = ReportedKey(*row[: len(ReportedKey._fields)])  # 0.12.0 reports no field after `due_ms`
+                padded_row = [*row, "", False]  # 0.12.0 reports no field after `due_ms`
+                key = ReportedKey._make(padded_row[: len(ReportedKey._fields)])
                 has_due_time = isinstance(key.due_ms, int) and 0 <= key.due_ms <= TIME_MS_MAX
                 refusal = key.refusal if isinstance(key.refusal, str) else ""
                 due_ms = key.due_ms if has_due_time else None
