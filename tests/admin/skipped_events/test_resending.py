@@ -20,6 +20,7 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 from redbroker import Avro, Context, JsonSchema, Producer, RedBroker, Retry
+from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli import resend_skipped
 from redbroker.client.producer.producer import Producer as CoreProducer
@@ -253,6 +254,36 @@ def test_the_attempts_of_a_resent_event_outlast_a_deploy(teams: Teams) -> None:
         with start_blocking_portal() as portal, portal.wrap_async_context_manager(app):
             wait_until(lambda: len(attempts) > (0 if backoff_s else 1))  # noqa: B023
     assert attempts == [1, 2]
+
+
+@pytest.mark.parametrize(("has_tip_handler", "exactly_once"), [(True, False), (True, True), (False, False)])
+def test_behind_a_resent_event_that_waits_a_deploy_neither_repeats_nor_skips_one(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch, has_tip_handler: bool, exactly_once: bool
+) -> None:
+    shop = Shop(teams, f"behind-{has_tip_handler}-{exactly_once}".lower())
+    shop.send("fee", "tip", "fee")
+    shop.deploy(["added"])
+    shop.resend()
+
+    async def handle(event: Any) -> None:
+        if event.id == 0:
+            raise KeyError("IT")
+        shop.calls.append(event.id)
+
+    app = shop.build_app()
+    group = app.topic(shop.topic, value=Added | Fee | Tip).group(shop.group, exactly_once=exactly_once)
+    for event_type in (Fee, Tip) if has_tip_handler else (Fee,):
+        group.on(event_type)(handle)
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(app):
+        wait_until(lambda: 2 in shop.calls)
+    is_full = iter([True])  # so the event that has waited is put off once, and read again
+    monkeypatch.setattr(DoneNotes, "is_full_after_catching_up", lambda *_: next(is_full, False))
+    shop.deploy(["fee", "tip"], exactly_once=exactly_once)
+    assert shop.count_skipped() == {}
+    if has_tip_handler:
+        assert shop.calls == [1, 2, 0]
+    else:  # no note may call the tip done
+        assert set(shop.calls) == {0, 1, 2}
 
 
 def test_it_says_what_retention_has_deleted(teams: Teams) -> None:

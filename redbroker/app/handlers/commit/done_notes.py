@@ -275,8 +275,12 @@ class DoneNotes:
         return commit if commit is not None and offset >= commit.offset else None
 
     def _may_write(self, partition: TopicPartition) -> bool:
-        """Return whether this member may make notes of its own for a partition."""
-        return not self._skipped_events.has_copies(partition)
+        """Return whether this member may note further records of a partition as done.
+
+        A note would also call a resent event done that the handler has not got. The next owner may take that one, for
+        example because it has a new handler, and would then count it as handled without a call.
+        """
+        return not self._skipped_events.has_refused_copy(partition)
 
     def _measure_room(self, partition: TopicPartition) -> int:
         """Return how many characters of a commit's metadata are left for a note, besides deliveries and skips."""

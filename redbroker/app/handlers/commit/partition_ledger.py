@@ -68,6 +68,8 @@ class PartitionLedger:
         """The resent events that the handler has got, and that are not in the ledger yet."""
         self.cursors: dict[str, Cursor | None] = {}
         """For each range of which a copy has arrived: its cursor after the taken copies; None if none can be taken."""
+        self.last_refused_offset: int | None = None
+        """That of the last resent event that the handler has not got, until a stored commit has passed it."""
         self._unstored: _Unstored | None = None
 
     @property
@@ -116,6 +118,8 @@ class PartitionLedger:
         """Note that a commit at `offset` has succeeded, so that `go_back` need not undo what that has stored."""
         if self._unstored is not None and self._unstored.offset <= offset:
             self._unstored = None
+        if self.last_refused_offset is not None and self.last_refused_offset < offset:
+            self.last_refused_offset = None
 
     def go_back(self) -> None:
         """Undo `advance` for the commits that are not stored, because the next one has a lower offset."""
@@ -169,6 +173,14 @@ class PartitionLedger:
         """Note that the handler gets a resent event. The cursor after it is stored when a commit passes its offset."""
         self.cursors[taken.range_id] = taken.cursor
         self._taken_copies.append(taken)
+
+    def has_just_taken(self, offset: int) -> bool:
+        """Return whether the last resent event that was taken has this offset."""
+        return bool(self._taken_copies) and self._taken_copies[-1].offset == offset
+
+    def refuse_copy(self, offset: int) -> None:
+        """Note that the handler does not get a resent event."""
+        self.last_refused_offset = offset
 
     def keep_cursors(self, range_ids: Collection[str]) -> None:
         """Forget the cursors of all other ranges, because no commit of the group has these any more."""

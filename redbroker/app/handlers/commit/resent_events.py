@@ -52,13 +52,18 @@ class ResentEvents:
         skipped, and can be resent. Call this in the order of the offsets.
         """
         ticket = read_ticket(record.headers) if record.topic.endswith(RERUN_SUFFIX) else None
-        if ticket is None or await self._accept_if_next(record, ticket):
+        if ticket is None:
             return record
+        ledger = self._ledgers.get(TopicPartition(record.topic, record.partition))
+        if ledger is not None:  # otherwise the partition was revoked
+            if await self._accept_if_next(record, ticket, ledger):
+                return record
+            ledger.refuse_copy(record.offset)
         group_header = HEADER_PREFIX + "group"
         headers = [(name, NO_GROUP if name == group_header else value) for name, value in record.headers]
         return record._replace(headers=headers)
 
-    async def _accept_if_next(self, record: ConsumerRecord, ticket: Ticket) -> bool:
+    async def _accept_if_next(self, record: ConsumerRecord, ticket: Ticket, ledger: PartitionLedger) -> bool:
         """Return whether the handler gets this copy of an event that the group once skipped, and note it if so.
 
         The `ticket` in its header names a range of skipped events, and its position there. The range's cursor says how
@@ -66,9 +71,8 @@ class ResentEvents:
         or out of order. If that copy has no handler, the cursor stays, so the later ones are refused, too. All can be
         resent.
         """
-        ledger = self._ledgers.get(TopicPartition(record.topic, record.partition))
-        if ledger is None:  # the partition was revoked
-            return False
+        if ledger.has_just_taken(record.offset):  # the reader has put it off, because the note of done records was full
+            return True
         if ticket.range_id not in ledger.cursors:
             try:
                 await self._load_cursor(ledger, ticket.range_id)

@@ -112,7 +112,8 @@ class SkippedEvents:
         """Return how many characters of the metadata must be left for the ledger, which may yet grow."""
         ledger = self.ledgers.get(partition)
         length = 0 if ledger is None else len(ledger.encoded)
-        return length if self._types is None else max(length, FEW_CHARACTERS_MAX)
+        may_grow = self._types is not None or (ledger is not None and bool(ledger.cursors))
+        return max(length, FEW_CHARACTERS_MAX) if may_grow else length
 
     def count_skips(self, partition: TopicPartition) -> int:
         """Return how many skipped events no commit has passed."""
@@ -124,10 +125,10 @@ class SkippedEvents:
         ledger = self.ledgers.get(partition)
         return {} if ledger is None else dict(ledger.first_skips)
 
-    def has_copies(self, partition: TopicPartition) -> bool:
-        """Return whether a partition has resent events. Only a commit that passes them says which ones were taken."""
+    def has_refused_copy(self, partition: TopicPartition) -> bool:
+        """Return whether a partition has a resent event that the handler has not got, and no commit has passed."""
         ledger = self.ledgers.get(partition)
-        return ledger is not None and bool(ledger.cursors)
+        return ledger is not None and ledger.last_refused_offset is not None
 
     async def read_type_name(self, record: ConsumerRecord) -> str | None:
         """Return the name of an event's type, as commits store it if the event is skipped for lack of a handler.
