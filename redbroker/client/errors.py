@@ -1,5 +1,6 @@
 """Errors of the SDK's clients. Most of them carry the record."""
 
+import contextlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -111,6 +112,9 @@ def to_ordinary_exception(error: BaseException) -> Exception:
     """
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
-    wrapped = RuntimeError(f"The handler raised {error!r}.")
+    description = type(error).__name__
+    with contextlib.suppress(Exception):  # if its `__repr__` raised here, the future of a thread would never end
+        description = repr(error)
+    wrapped = RuntimeError(f"The handler raised {description}.")
     wrapped.__cause__ = error
     return wrapped

@@ -50,6 +50,18 @@ async def test_a_call_runs_in_the_callers_context_and_its_exception_is_raised() 
     threads.close()
 
 
+async def test_an_exception_that_cannot_be_shown_still_ends_its_call() -> None:
+    class Unprintable(BaseException):
+        def __repr__(self) -> str:
+            raise ValueError
+
+    def fail() -> None:
+        raise Unprintable
+
+    with pytest.raises(RuntimeError, match="The handler raised Unprintable"):
+        await asyncio.wait_for(Threads().run(fail), 5)
+
+
 async def test_a_call_does_not_find_what_a_failed_one_has_left_in_its_thread() -> None:
     threads = Threads()
     session = threading.local()
