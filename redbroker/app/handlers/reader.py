@@ -1,9 +1,9 @@
 """Polls the records of one subscription, gives them to the executor, and says how far each partition is done.
 
 Consumer.getmany ──► a retry that is not due: pause its partition until then
-                ├──► a record that the previous owner has noted as done: pass over it
-                    ├──► one that has used some of its limited attempts there: Executor, where it goes on waiting
-                └──► any other: Executor
+                 ├──► a record that the previous owner has noted as done: pass over it
+                 ├──► one that has used some of its limited attempts there: Executor, where it goes on waiting
+                 └──► any other: Executor
 """
 
 from collections.abc import Callable, Iterable, Mapping

@@ -252,11 +252,6 @@ class Subscription:
         return [self.dlq] if self.dlq else list_own_dead_letter_topics(self.topic.name, self.group)
 
     @property
-    def makes_dead_letters(self) -> bool:
-        """Whether a failed record can become a dead letter without an operator."""
-        return self.dlq is not None or self.has_limited_attempts
-
-    @property
     def has_limited_attempts(self) -> bool:
         """Whether a record that keeps failing has a last attempt."""
         return self.retry.attempts != UNLIMITED_ATTEMPTS
@@ -307,7 +302,7 @@ class Subscription:
 
         That costs a round trip for each record of a busy key, so the program must have written `keep_order=True`.
         """
-        return bool(self.retry.keep_order) and self._has_written_keep_order
+        return self._has_written_keep_order
 
     @property
     def orders_keyless(self) -> bool:

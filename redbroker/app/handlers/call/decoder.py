@@ -19,10 +19,7 @@ from redbroker.base.command_lines import format_command
 from redbroker.base.folded_log import Reminders
 from redbroker.base.types import TopicPartition
 from redbroker.client.errors import BrokenBatchError
-from redbroker.client.failure_headers import (
-    find_earlier_attempts,
-    parse_history,
-)
+from redbroker.client.failure_headers import find_earlier_attempts, parse_history
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.rules.skipped_events import format_resend_command

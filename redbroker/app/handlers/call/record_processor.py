@@ -17,9 +17,7 @@ from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.partition_work import NotDone
 from redbroker.app.sending.result_buffer import Results
 from redbroker.base.types import TopicPartition
-from redbroker.client.failure_headers import (
-    find_earlier_attempts,
-)
+from redbroker.client.failure_headers import find_earlier_attempts
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 

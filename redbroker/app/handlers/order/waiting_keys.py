@@ -2,7 +2,7 @@
 
 A failed record waits in front of its key. The `FailureOutcome` of its call says for what:
 
-    COUNTS    for its backoff: with `keep_order`, after an attempt that has counted
+    COUNTS    for its backoff, after an attempt that has counted
     AWAY      until Redis or the database answers. It keeps its share of `parallel`, so a partition stays in order
     SUSPECT   for its turn, after an error of `outage_on`: in a round of probes, or when other work has succeeded
 
