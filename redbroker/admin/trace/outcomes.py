@@ -95,7 +95,7 @@ class GroupProgress:
     is_internal: bool = False
     """Whether the group is a stream application, and the topic is one of its internal topics."""
     keeps_dead_letters: bool = True
-    """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
+    """False for a share group that finishes a failed record without a copy. A consumer does not pass such a record."""
     moved_ms: dict[Original, int] = field(default_factory=dict)
     """The records of which a rename has moved a retry away from this group, with the time of the newest such retry."""
     predecessors: list[GroupProgress] = field(default_factory=list)

@@ -45,8 +45,8 @@ from redbroker.client.clock import Clock
 from redbroker.client.errors import to_ordinary_exception
 
 if TYPE_CHECKING:
+    from redbroker.app.sending.handler_call import NotedSends
     from redbroker.app.sending.result_buffer import Results
-    from redbroker.app.sending.stored_send import NotedSends
 
 
 Parameter = inspect.Parameter

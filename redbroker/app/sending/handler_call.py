@@ -19,14 +19,15 @@ from typing import TYPE_CHECKING, Any, Concatenate, Protocol
 
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.config import warn_once
+from redbroker.client.errors import DeliveryError
+from redbroker.client.producer.delivery import Delivery
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.app.sending.result_buffer import Results
-    from redbroker.app.sending.stored_send import NotedSends
     from redbroker.app.sending.time_limit import TimeLimit
     from redbroker.base.durations import StartTime
-    from redbroker.client.types import Sent
+    from redbroker.client.types import EncodedHeaders, Sent
 
 
 STEPS_TO_BEGIN = 3
@@ -39,6 +40,44 @@ SENT_AFTER_TRANSACTION = (
     "Work in a thread pool sends after its handler has returned, and so outside of the handler's transaction"
     " (exactly_once=True or inbox=). Fix: let the handler wait for the result of that work."
 )
+
+
+class StoredSend:
+    """One record or job that the attempts of a handler have in common.
+
+    `outcome` is None unless it is stored or on its way. A record has its `Delivery` there, and then its `Sent`.
+    """
+
+    __slots__ = ("outcome",)
+
+    def __init__(self) -> None:
+        self.outcome: Any = None
+
+    async def find_position(self) -> Sent | None:
+        """Return where an earlier attempt has stored this record, or None. If it is on its way, wait for that."""
+        if isinstance(self.outcome, Delivery):  # it is stored also if the task that has sent it was cancelled
+            try:
+                self.outcome = await self.outcome
+            except DeliveryError:
+                self.outcome = None
+                return None
+        sent: Sent | None = self.outcome
+        await asyncio.sleep(0)  # otherwise a loop of skipped sends would block the event loop
+        return sent
+
+
+class NotedSends(Protocol):
+    """Finds the sends that earlier attempts have stored: see `handlers/call/send_memory.py`."""
+
+    def claim(
+        self,
+        options: tuple[Any, ...],
+        key: bytes | None,
+        value: bytes | None,
+        headers: EncodedHeaders,
+        *,
+        is_late: bool,
+    ) -> StoredSend: ...
 
 
 class OutboxSends(Protocol):

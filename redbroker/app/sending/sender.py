@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
 from redbroker.app.sending.forwarded_ids import HEADER, warn_of_forwarded_id
-from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends, can_give_up_send
-from redbroker.app.sending.queued_result import QueuedResult
-from redbroker.app.sending.stored_send import StoredSend
+from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends, StoredSend, can_give_up_send
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.durations import Duration, StartTime, parse_event_start
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import Reminders
+from redbroker.base.late_module import LateModule
 from redbroker.base.troubles import Troubles
 from redbroker.client.clock import Clock
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
@@ -26,6 +25,7 @@ from redbroker.client.producer.validation import encode_record
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
     from redbroker.app.noted_failures import NotedFailures
+    from redbroker.app.sending import queued_result
     from redbroker.app.sending.late_start import LateStart
     from redbroker.app.sending.result_buffer import Results
     from redbroker.app.topics.creation import AppTopics
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from redbroker.client.types import EncodedHeaders, Sent
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
+else:
+    queued_result = LateModule("redbroker.app.sending.queued_result")
 
 log = logging.getLogger(__name__)
 
@@ -261,7 +263,9 @@ class Sender:
         assert call is not None and call.noted_sends is not None
         return call.noted_sends.claim((self._number, options), key, value, headers, is_late=call.has_ended)
 
-    async def queue_result(self, topic: str, value: Any, key: Any, after: QueuedResult | None) -> QueuedResult | None:
+    async def queue_result(
+        self, topic: str, value: Any, key: Any, after: queued_result.QueuedResult | None
+    ) -> queued_result.QueuedResult | None:
         """Give the producer what a handler has returned, without waiting until it is stored. Raises as `send` does.
 
         With `after`, it goes to the partition of that result, and is stored only if that one is. Return None, and send
@@ -292,7 +296,7 @@ class Sender:
             return None
         if after is not None:
             producer._state.predecessors[delivery] = after.delivery
-        return QueuedResult(delivery, producer._state)
+        return queued_result.QueuedResult(delivery, producer._state)
 
     def stop_gathering(self, topic: str | None) -> None:
         """Send the results that are held back for a topic, because no record follows them after all."""

@@ -21,7 +21,6 @@ from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.work_topics import READABLE_BYTES, WORK_TOPIC_CONFIGS, FailureTopic
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
-from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.values import ConfigValue
 
 if TYPE_CHECKING:
@@ -126,6 +125,8 @@ class AppTopics:
             if name not in self._writable_names:
                 # With `exactly_once`, only the transaction would find this out, after the record has counted as dead.
                 if not await self._engine.topics.may_write(name):
+                    from redbroker.security.permissions import Permission  # only a process with a login needs it
+
                     raise self._get_brokers().make_permission_error(Permission.WRITE_TOPIC, name)
                 self._writable_names.add(name)
         return name

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from typing import Any
 
 from redbroker.app.handlers.batch_context import CURRENT_BLOCK, Block
-from redbroker.app.sending.stored_send import StoredSend
+from redbroker.app.sending.handler_call import StoredSend
 from redbroker.base.types import AFTER_SET_HEADER, TopicPartition
 from redbroker.client.failure_headers import HEADER_PREFIX, Headers, History, parse_history
 from redbroker.client.types import ConsumerRecord, EncodedHeaders

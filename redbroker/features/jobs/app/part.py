@@ -32,12 +32,12 @@ class QueuesPart(Part):
         self._queues = queues
 
     def import_runners(self) -> None:
-        """Import what lists the types of jobs, and what the engine needs if it has to clean up queues.
+        """Import what lists the types of jobs, what handlers need to send them, and what the engine needs to clean up.
 
         With a worker, also import the runner, and what a job may need.
         """
         if self._declared.has_work:
-            from redbroker.features.jobs.app import listing  # noqa: F401
+            from redbroker.features.jobs.app import listing, repeated_jobs, seen_errors  # noqa: F401
             from redbroker.features.jobs.storage import cancelled_jobs, finished  # noqa: F401
         if self._workers:
             from redbroker.features.jobs.app import own_process, runner  # noqa: F401

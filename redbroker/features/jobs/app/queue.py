@@ -24,7 +24,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, to_ms, to_seconds
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.late_module import IMPORT_LOCK
+from redbroker.base.late_module import IMPORT_LOCK, LateModule
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.configs import DLQ, DLQ_TRUSTED, KEEP, default_dlq_name, list_priority_topics
 from redbroker.engine.shares.delayed import RecordLocation, new_id
@@ -41,10 +41,8 @@ from redbroker.features.jobs.app.checked_options import (
 from redbroker.features.jobs.app.declaration import FunctionDeclaration
 from redbroker.features.jobs.app.job import OnFailure
 from redbroker.features.jobs.app.job_results import find_result_type
-from redbroker.features.jobs.app.job_uses import note_use
 from redbroker.features.jobs.app.limits.job_keys import build_missing_key_error
 from redbroker.features.jobs.app.plain import build_unsupported_error, prepare_kafka_group
-from redbroker.features.jobs.app.repeated_jobs import send_unless_stored
 from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE, log_schedule
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.jobs.app.signature import UnknownCall
@@ -73,12 +71,16 @@ if TYPE_CHECKING:
 
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
+    from redbroker.features.jobs.app import job_uses, repeated_jobs
     from redbroker.features.jobs.app.asking.caller import Caller, Request
     from redbroker.features.jobs.app.function import JobFunction
     from redbroker.features.jobs.app.job import Job
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.sets.new_jobs import NewSetJob
     from redbroker.features.jobs.app.worker_types import WorkerDecorator
+else:
+    job_uses = LateModule("redbroker.features.jobs.app.job_uses")
+    repeated_jobs = LateModule("redbroker.features.jobs.app.repeated_jobs")
 
 
 log = logging.getLogger(__name__)
@@ -400,7 +402,10 @@ class Queue[V = bytes]:
             return SentJob(unique)
         if options.start.is_later or unique or result or options.expiry or self.sender.results:
             send = functools.partial(self._send_with_id, value, options, unique_until)
-            return await send_unless_stored(self.sender, self.name, value, options, unique_until, send)
+            call = CURRENT_CALL.get()
+            if call is None or call.noted_sends is None or self.sender.results is not None:  # no retry could skip it
+                return await send()
+            return await repeated_jobs.send_unless_stored(self.sender, self.name, value, options, unique_until, send)
         headers = join_headers(options, []) if has_limits else options.headers
         sent = await self._append_job(options.topic, value, options.key, headers, may_skip=True)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
@@ -641,7 +646,7 @@ class Queue[V = bytes]:
         cancelled. Raises KafkaError if the call fails, and RuntimeError if the topic of the queue was deleted.
         """
         await self.sender.wait_for_start()
-        note_use(self.name, unique)
+        job_uses.note_use(self.name, unique)
         return await self._waiting_jobs.cancel(unique)
 
     @property

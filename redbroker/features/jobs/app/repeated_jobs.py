@@ -8,15 +8,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer.validation import encode_record
 from redbroker.features.jobs.app.job_uses import Use, watch_use
 from redbroker.features.jobs.storage.repeated import call_with_retries
 
 if TYPE_CHECKING:
+    from redbroker.app.sending.handler_call import StoredSend
     from redbroker.app.sending.sender import Sender
-    from redbroker.app.sending.stored_send import StoredSend
     from redbroker.features.jobs.app.checked_options import CheckedOptions
     from redbroker.features.jobs.app.sent_job import SentJob
     from redbroker.features.jobs.rules.records import UniqueUntil
@@ -35,10 +34,7 @@ class EarlierJob(NamedTuple):
 async def send_unless_stored(
     sender: Sender, queue: str, value: Any, options: CheckedOptions, unique_until: UniqueUntil, send: SendJob
 ) -> SentJob:
-    """Await `send()`. But if an earlier attempt of the running handler has stored an equal job, return that one."""
-    call = CURRENT_CALL.get()
-    if call is None or call.noted_sends is None or sender.results is not None:
-        return await send()
+    """Await `send()` within a handler. But if an earlier attempt has stored an equal job, return that one."""
     key, value = sender.to_bytes(options.topic, options.key, value)
     key, value, headers, _ = encode_record(
         options.topic, key, value, options.headers, encode_key=None, encode_value=None

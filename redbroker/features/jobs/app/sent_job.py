@@ -15,14 +15,13 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from redbroker.app.calls.log_fields import get_current_fields
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import KafkaError
+from redbroker.base.late_module import LateModule
 from redbroker.client.serializers import JSON, describe_error
 from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.features.jobs.app.awaited_job import AwaitedJob, Gone
 from redbroker.features.jobs.app.duplicates import parse_first_id
 from redbroker.features.jobs.app.job_results import JobError, decode_result, has_succeeded
-from redbroker.features.jobs.app.job_uses import note_use
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, report_poll, report_result_wait
-from redbroker.features.jobs.app.seen_errors import note_error_seen
 from redbroker.features.jobs.app.stores import get_queue_store
 from redbroker.features.jobs.rules.expiry import EXPIRED_ERROR, EXPIRED_RESULT
 from redbroker.features.jobs.rules.records import GENERATED_ID, NO_OFFSET
@@ -31,8 +30,12 @@ from redbroker.features.jobs.storage.repeated import call_with_retries
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
+    from redbroker.features.jobs.app import job_uses, seen_errors
     from redbroker.features.jobs.storage.results import StoredJob
     from redbroker.features.jobs.storage.store import QueueStore
+else:
+    job_uses = LateModule("redbroker.features.jobs.app.job_uses")
+    seen_errors = LateModule("redbroker.features.jobs.app.seen_errors")
 
 __all__ = ["BlockingSentJob", "JobStatus", "SentJob"]
 
@@ -167,7 +170,7 @@ class SentJob[R = Any]:
         RuntimeError if it was sent without `result=`, or by the current handler with `exactly_once` or `inbox`.
         """
         sender = self._get_sender()
-        note_use(self.id)
+        job_uses.note_use(self.id)
         timeout_s = parse_wait_s("timeout_s", timeout_s)
         buffer = sender.results
         if buffer is not None and self.id in buffer.job_ids:
@@ -200,7 +203,7 @@ class SentJob[R = Any]:
         sent without `result=`.
         """
         sender = self._get_sender()
-        note_use(self.id)
+        job_uses.note_use(self.id)
         if not self._has_valid_id:
             return None
         await sender.wait_for_start(REQUEST_TIMEOUT_S)
@@ -223,7 +226,7 @@ class SentJob[R = Any]:
         """
         sender = self._get_sender()
         self._check_committed("cancel it")
-        note_use(self.id)
+        job_uses.note_use(self.id)
         buffer = sender.results
         if buffer is not None and self.id in buffer.job_ids:
             log.warning(
@@ -407,7 +410,7 @@ class SentJob[R = Any]:
             return None
         status = await first._find_status(job)
         if status.error is not None:
-            note_error_seen(self._get_sender(), first.id)
+            seen_errors.note_error_seen(self._get_sender(), first.id)
         if not status.has_ended:
             report_poll(status.queue, status.id)
         return status
@@ -488,7 +491,7 @@ class SentJob[R = Any]:
         """Decode a stored result to the type that the function returns. Raises JobError if it is an error."""
         sender = self._get_sender()
         if not has_succeeded(stored):
-            note_error_seen(sender, self.id)
+            seen_errors.note_error_seen(sender, self.id)
         return decode_function_result(sender, self._queue, self._function, stored)
 
 
