@@ -229,7 +229,7 @@ def result_wait(is_blocking: bool, duration: Any) -> float:
     with mock.patch.object(Results, "wait", return_value=None) as wait:
         with mock.patch("redbroker.features.jobs.app.sent_job.time", monotonic=lambda: 0.0):
             asyncio.run(run())
-        return wait.call_args.args[1]
+        return round(sum(call.args[1] for call in wait.call_args_list), 6)  # a test waits in steps
 
 
 def advanced(duration: Any) -> float:

@@ -200,6 +200,7 @@ async def test_resending_all_gives_each_result_once(seed: int) -> None:
         await resend_until_nothing_is_sent(program, test)
         results = await program.read_results(test)
         open_letters = await read_open_letters(test)
+        assert test.failures
 
     assert not results - expected
     repaired = set(RECORDS) - set(map(name_record, open_letters))
@@ -223,3 +224,4 @@ async def test_a_corrected_record_leaves_nothing_of_it_to_resend(seed: int) -> N
             correction = Selection(frozenset({position}), again=True, corrected=f"{name}a {name}z".encode())
             assert await resend_as_previewed(program, test, correction) == 1
         assert not [letter for letter in await read_open_letters(test) if letter.history.topic == "in"]
+        assert test.failures

@@ -28,7 +28,7 @@ async def test_a_context_has_attempt_origin_and_headers_and_sends() -> None:
         await t.send("work", 5, key="a", headers=[("trace", b"7f")])
         await t.advance(1)
         assert seen == [(1, "work", 5, "work", "a", "g"), (2, "work.g.retry-1", 5, "work", "a", "g")]
-        assert [(each.key, each.value) for each in await t.records("undeclared")] == [(b"k", b'{"n":5}')] * 2
+        assert [(each.key, each.value) for each in await t.records("undeclared")] == [(b"k", b'{"n":5}')]
         assert t.failures
 
 

@@ -481,7 +481,7 @@ def count_unread(app: RedBroker) -> int:
     return app._host.instance.streams.consumer.health().lag_records
 
 
-async def test_a_backlog_raises_what_stops_the_app_and_survives_errors_of_its_block() -> None:
+async def test_a_backlog_lists_its_failures_and_survives_errors_of_its_block() -> None:
     app = RedBroker(application_id="shop")
     app.stream("numbers", partitions=1).map(lambda number: 6 // number).to("results")
     async with app.test() as t:
@@ -490,10 +490,9 @@ async def test_a_backlog_raises_what_stops_the_app_and_survives_errors_of_its_bl
                 pass
         await t.send("numbers", 2)
         assert await t.sent("results") == [b"3"]
-        with pytest.raises(Exception, match="ZeroDivisionError"):
-            async with t.backlog():
-                await t.send("numbers", 0)
-        assert t.failures
+        async with t.backlog():
+            await t.send("numbers", 0)
+        assert [type(error) for _, error in t.failures] == [ZeroDivisionError]
 
 
 @pytest.mark.virtual_time

@@ -186,7 +186,8 @@ async def test_a_job_that_the_worker_rejects_has_no_status(connection: Connectio
         await until(lambda: app.health()["subscriptions"][0]["dead"] == 1, 30)
         await asyncio.sleep(1)
         statuses = await asyncio.gather(*(job.status() for job in jobs))
-    assert [status and status.state for status in statuses] == ["waiting", None, "waiting"]
+    # The record is called once more, to find out whether the rejection lasts.
+    assert [status and status.state for status in statuses] == ["waiting", None, "waiting", None]
 
 
 REJECTED_JOBS: dict[str, dict[str, Any]] = {
@@ -259,7 +260,7 @@ async def test_without_a_dead_letter_topic_a_record_waits_for_its_rejected_resul
     assert sorted(await read_keys(connection, "invoices")) == [0, 1, 2, 4]
 
 
-async def test_a_rejected_result_of_a_whole_batch_fails_all_its_records(connection: Connection) -> None:
+async def test_a_rejected_result_of_a_whole_batch_fails_only_the_record_that_causes_it(connection: Connection) -> None:
     await send_orders(connection, [1, 1, 1, TOO_LARGE, 1, 1])
     app = RedBroker(connection)
 
@@ -268,15 +269,18 @@ async def test_a_rejected_result_of_a_whole_batch_fails_all_its_records(connecti
         await ctx.send("invoices", random.randbytes(sum(sizes)), key=ctx.records[0].key)
 
     async with app:
-        await until(lambda: app.health()["subscriptions"][0]["dead"] == 2, 30)
+        await until(lambda: app.health()["subscriptions"][0]["dead"] == 1, 30)
         await asyncio.sleep(1)
-    assert await read_keys(connection, "invoices") == [0, 4]
-    assert await read_keys(connection, "dead") == [2, 3]
+    assert sorted(await read_keys(connection, "invoices")) == [0, 2, 4]
+    assert await read_keys(connection, "dead") == [3]
 
 
-async def test_a_record_is_not_committed_if_its_dead_letter_is_rejected_too(connection: Connection) -> None:
+async def test_a_record_is_not_committed_if_its_dead_letter_is_rejected_too(
+    connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
     async with Producer(connection) as producer:
         await producer.send("orders", b"1")  # `invoices` rejects the result and the dead letter, which have no key
     async with build_service(connection, exactly_once=True, dlq="invoices") as app:
-        await until(lambda: not app.health()["healthy"], 30)
+        await until(lambda: "The dead letter cannot be stored in invoices" in caplog.text, 30)
+        assert app.health()["healthy"]
     assert await get_committed_offset(connection) <= 0

@@ -1,11 +1,12 @@
 """Topics without a declared type have JSON or text, from any client."""
 
 import json
+import re
 from typing import Any
 
 import pytest
 
-from redbroker import Context, KafkaError, RedBroker
+from redbroker import Context, RedBroker
 from redbroker.base.value_limits import ITEMS_MAX
 from redbroker.client.values.any_value import ANY, decode_untyped_column, decode_value, mark_plain_text
 from redbroker.client.values.serdes import TEXT
@@ -97,10 +98,10 @@ async def test_an_app_reads_text_of_other_clients_and_its_own() -> None:
         assert seen == await t.sent("words") == ["to", "be", "or", "42", "42"]
 
 
-async def test_a_broken_object_stops_the_app_with_the_reason() -> None:
+async def test_a_broken_object_fails_with_the_reason() -> None:
     app = RedBroker(application_id="orders")
     app.stream("orders", partitions=1).to("copy")
-    with pytest.raises(KafkaError, match="a value is not JSON"):
+    with pytest.raises(ValueError, match="a value is not JSON"):
         async with app.test() as t:
             await t.send("orders", '{"cents": ')
             await app.send_bytes("orders", b'{"cents": ')
@@ -114,28 +115,32 @@ async def test_a_broken_object_stops_the_app_with_the_reason() -> None:
         (b"a\xff", {"value": str}, "its value is not text.*Fix: .*value=bytes"),
     ],
 )
-async def test_a_line_that_is_not_text_names_the_type_to_declare(line: bytes, kwargs: Any, message: str) -> None:
+async def test_a_line_that_is_not_text_names_the_type_to_declare(
+    line: bytes, kwargs: Any, message: str, caplog: pytest.LogCaptureFixture
+) -> None:
     app = RedBroker(application_id="lines")
     app.stream("lines", partitions=1, **kwargs).map(lambda line: line.lower()).to("copy")
-    with pytest.raises(KafkaError, match=message):
-        async with app.test() as t:
-            await app.send_bytes("lines", line)
-            await t.settle()
+    async with app.test() as t:
+        await app.send_bytes("lines", line)
+        await t.settle()
+        assert t.failures
+    assert re.search(message, caplog.text)
 
 
-async def test_a_missing_method_of_another_value_says_nothing_about_lines() -> None:
+async def test_a_missing_method_of_another_value_says_nothing_about_lines(caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker(application_id="orders")
     app.stream("orders", partitions=1).map(lambda order: order["id"].lower()).to("copy")
-    with pytest.raises(KafkaError, match="no attribute 'lower'") as raised:
+    with pytest.raises(AttributeError, match="no attribute 'lower'"):
         async with app.test() as t:
             await t.send("orders", {"id": 42})
-    assert "value=str" not in str(raised.value)
+    assert "no attribute 'lower'" in caplog.text
+    assert "value=str" not in caplog.text
 
 
 async def test_a_key_that_is_not_text_names_the_type_to_declare() -> None:
     app = RedBroker(application_id="lines")
     app.stream("lines", partitions=1).to("copy")
-    with pytest.raises(KafkaError, match=r"its key is not text.*Fix: .*key=bytes"):
+    with pytest.raises(ValueError, match=r"its key is not text.*Fix: .*key=bytes"):
         async with app.test() as t:
             await app.send_bytes("lines", b"a", key=b"\xff")
             await t.settle()

@@ -46,7 +46,7 @@ async def test_retries_and_dead_letters_are_the_same_event(engine: sa.Engine, th
     @orders.subscribe(group="single", retry=Retry(attempts=2), dlq="dead")
     async def fail_after_commit(value: bytes, ctx: Context) -> None:
         ask("single", ctx)
-        await ctx.send("copies", value, headers=[each for each in ctx.headers if each[0] == "outbox-id"])
+        await ctx.send("copies", b"%d" % ctx.attempt, headers=[each for each in ctx.headers if each[0] == "outbox-id"])
         raise ValueError
 
     @orders.subscribe(group="batch", batch=5)

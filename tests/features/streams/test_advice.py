@@ -87,6 +87,7 @@ async def test_the_fix_of_a_warning_works(case: Case, caplog: pytest.LogCaptureF
         warnings = [str(finding) for finding in findings if finding.advice is case.advice]
         assert warnings, caplog.text
         await run.stop()
+        run.failures.clear()  # some advice is about records that fail
         if case.command is not None:
             await case.command(run, warnings[0])
         if case.advice.needs_reset and not case.skips_reset:

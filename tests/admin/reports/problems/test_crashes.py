@@ -31,6 +31,7 @@ ORDERS = Flow("orders", "billing")
 EVERYONE = ReportRequest()
 SERVICE = """
 import asyncio, os, signal, sys
+from unittest import mock
 from redbroker import RedBroker
 
 url, end = sys.argv[1:]
@@ -47,10 +48,10 @@ def open_database():
 
 @orders.subscribe(group="billing")
 async def bill(cents: int) -> None:
-    if end == "handler":
-        raise KeyError("secret")
     os.kill(os.getpid(), signal.Signals[end])
 
+if end == "poll":
+    mock.patch("redbroker.client.consumer.consumer.Consumer.getmany", side_effect=KeyError("secret")).start()
 if end == "script":
     app.blocking.send("orders", 1)
     os._exit(0)
@@ -169,7 +170,7 @@ async def test_real_processes_crash_in_each_way(valkey: Server, engine: Engine, 
         for end in ("exit", "SIGKILL"):
             await run_service(engine, url, end)
             assert await load_kinds(engine) == ["crashed"]
-        for count, end in ((3, "hook"), (4, "handler")):
+        for count, end in ((3, "hook"), (4, "poll")):
             await run_service(engine, url, end)
             [problem] = list_problems(await load_service_facts(engine, ADMIN_EXTENSIONS))
             assert (problem["kind"], problem["count"]) == ("crash_loop", count)

@@ -431,15 +431,15 @@ async def test_streams_wait_for_the_registry_and_their_state_needs_none(valkey: 
         assert await app.query("latest").get("ann") == Order(1, 5)
 
 
-async def test_a_rejected_schema_stops_streams_and_skips_no_record(valkey: Server, registry: HttpRegistry) -> None:
+async def test_a_rejected_schema_holds_a_stream_and_skips_no_record(valkey: Server, registry: HttpRegistry) -> None:
     app = app_of(valkey, registry, application_id="shop")
     registry.fault = INCOMPATIBLE
     app.topic("orders", value=Order, value_schema=Avro(ORDER))
     app.stream("ids", value=int, on_failure="skip", partitions=1).map(lambda id: Order(id, 0)).to("orders")
     async with app:
         await app.send("ids", 7)
-        await until(lambda: instance_of(app).failure)
-        assert "rejects the value schema of orders" in str(instance_of(app).failure)
+        await until(lambda: app.health()["streams"]["held_tasks"])
+        assert "rejects the value schema of orders" in app.health()["streams"]["problem"]
 
 
 # --- declarations ----------------------------------------------------------------------------------------------

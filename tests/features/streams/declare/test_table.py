@@ -14,6 +14,7 @@ from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
+from tests.support.waiting import until
 
 CUSTOMERS = [f"c{number}" for number in range(6)]
 
@@ -90,8 +91,7 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
         patch.setattr(foreign_key.Referenced, "advance", fail)
         async with shop(valkey.url) as app:
             await app.send("customers", {"city": "Oslo"}, key="c0")
-            with pytest.raises(RuntimeError, match="a crash"):
-                await until_settled(app)
+            await until(lambda: app.health()["streams"]["held_tasks"])
     async with shop(valkey.url) as app:
         await until_settled(app)
         assert await records_in(app.connection.engine, "named") == 100
