@@ -43,6 +43,7 @@ EDITS = {
     "from django_tasks import task": "from django.tasks import task",
     # Upgrade step: a test must look at the failures that it causes.
     'assert not t.records("payments.dlq")': 'assert t.failures and not t.records("payments.dlq")',
+    'assert not t.records("billing.dlq")': 'assert bool(t.failures) != is_decoded and not t.records("billing.dlq")',
     'assert "the mail server" in names': 'assert t.failures and "the mail server" in names',
     # Upgrade step: the later records of a key wait behind a failed one, so they do not fail as well.
     '[*["OperationalError"] * 2, "ValueError"]': '["OperationalError", "ValueError"]',
