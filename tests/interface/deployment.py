@@ -18,6 +18,12 @@ from grafana.installations import ONLY_INSTALLATION, WORKERS_NAMESPACE
 from grafana.panels import DASHBOARDS
 
 ROOT = Path(__file__).parents[2]
+KUBERNETES_OBJECTS = (
+    "workers-open/workers.yaml",
+    "voters-open/copies.yaml",
+    "voters-open/voters.yaml",
+    "options/outside/services.yaml",
+)
 
 
 def deployment() -> Iterator[str]:
@@ -38,6 +44,8 @@ def deployment() -> Iterator[str]:
     for path in [ROOT / "docker-compose.yml", *(ROOT / "deploy").iterdir()]:
         if path.suffix in (".yml", ".yaml"):
             yield from (f"{path.name} {each}" for each in _objects(path.read_text()))
+    for name in KUBERNETES_OBJECTS:
+        yield from (f"kubernetes {each}" for each in _objects((ROOT / "deploy" / "kubernetes" / name).read_text()))
 
 
 def _objects(text: str) -> Iterator[str]:

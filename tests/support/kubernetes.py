@@ -9,11 +9,13 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import ssl
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.request
 from collections import defaultdict
@@ -24,14 +26,14 @@ from typing import Any
 import pytest
 import yaml
 
-from deploy.kubernetes.single_files import KUSTOMIZE
 from tests.support.servers import free_port, valkey_binary, wait_until
 from tests.support.warm_python import surroundings
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs" / "guides" / "kubernetes.md").read_text()
 WITH_VOTERS, PRODUCTION, WITH_OWN_REDIS, SERVICE = re.findall(r"^```yaml\n(.*?)^```", MANUAL, re.M | re.S)
-SERVICE_WITHOUT_LOGINS = SERVICE.replace("voters-secure", "voters")
+SERVICE_WITHOUT_LOGINS = SERVICE.replace("voters-secure", "voters-open")
+KUSTOMIZE = shutil.which("kustomize", path=f"{ROOT}/.venv/kubernetes/bin{os.pathsep}{os.environ.get('PATH', '')}")
 needs_kustomize = pytest.mark.needs(KUSTOMIZE or "kustomize")
 PYTHON_PROGRAMS = {"redbroker": (sys.executable, "-m", "redbroker"), "python": (sys.executable,)}
 
@@ -264,6 +266,23 @@ class Namespace:
         """Kill all processes."""
         for pod in self.pods.values():
             pod.kill()
+
+
+def build(kustomization: str) -> list[Any]:
+    """Return the objects of a kustomization.yaml that lies beside this repository, in the folder `redbroker`."""
+    with tempfile.TemporaryDirectory() as folder:
+        (Path(folder) / "redbroker").symlink_to(ROOT)
+        (Path(folder) / "kustomization.yaml").write_text(kustomization)
+        done = subprocess.run([KUSTOMIZE, "build", folder], capture_output=True, text=True, timeout=60)
+    if done.returncode or done.stderr:
+        raise ValueError(done.stderr)
+    return list(yaml.load_all(done.stdout, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
+
+
+def package(setup: str, *options: str) -> list[Any]:
+    """Return the objects of a folder with some options."""
+    here = "redbroker/deploy/kubernetes"
+    return build(f"resources: [{here}/{setup}]\ncomponents: {[f'{here}/options/{each}' for each in options]}")
 
 
 def read(*files: str) -> list[Any]:

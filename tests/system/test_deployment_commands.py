@@ -7,14 +7,13 @@ from typing import Any
 import pytest
 import yaml
 
-from deploy.kubernetes.single_files import package
-from tests.support.kubernetes import ROOT, needs_kustomize, one
+from tests.support.kubernetes import ROOT, needs_kustomize, one, package
 
 pytestmark = pytest.mark.slow
 
 
 PAGES = [page.read_text().replace("\\\n", "") for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]]
-SETUPS = ("workers", "workers-secure", "voters", "voters-secure")
+SETUPS = ("workers-open", "workers-secure", "voters-open", "voters-secure")
 NEEDS_VOTERS = re.compile(r"\b(valkey|voter|cluster-init)\b")
 build_setup = functools.cache(package)
 

@@ -16,7 +16,6 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from deploy.kubernetes.single_files import build, package
 from examples.clients import QUIET, create_topic, leaders
 from tests.support import keda
 from tests.support.certificates import Authority
@@ -27,11 +26,12 @@ from tests.support.kubernetes import (
     SERVICE,
     SERVICE_WITHOUT_LOGINS,
     WITH_OWN_REDIS,
-    WITH_VOTERS,
     Namespace,
     Pod,
+    build,
     needs_kustomize,
     one,
+    package,
     read,
     with_python_of_test,
 )
@@ -99,16 +99,12 @@ def bill(namespace: Namespace, options: dict[str, Any]) -> None:
 
 
 def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> None:
-    """With the Services of other files in the namespace. The comment of kubernetes-quorum.yaml has the same result."""
-    comment = (ROOT / "deploy" / "kubernetes-quorum.yaml").read_text()
-    changed = re.search(r"set env statefulset/redbroker (\w+)- \\\n# +(\w+)=(\S+)", comment)
-    assert changed
-    removed, name, url = changed.groups()
-    resources = build(WITH_VOTERS) + build(SERVICE_WITHOUT_LOGINS)
-    expected = variables_of(read("kubernetes.yaml")) | {name: url}
-    del expected[removed]
-    assert variables_of(resources) == expected
-    namespace = Namespace(tmp_path, resources + read("kubernetes-outside.yaml"), forks=True)
+    """With the Services for clients outside in the namespace, whose variables Kubernetes adds to the pods."""
+    resources = package("voters-open") + build(SERVICE_WITHOUT_LOGINS)
+    name = "REDBROKER_STORAGE_URL"
+    url = variables_of(resources)[name]
+    outside = [each for each in read("kubernetes/options/outside/services.yaml") if each["kind"] == "Service"]
+    namespace = Namespace(tmp_path, resources + outside, forks=True)
     with closing(namespace):
         workers = start_with_voters(namespace, tls=False)
         address = namespace.address("redbroker:9092")
@@ -128,7 +124,7 @@ def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> 
 
 @pytest.mark.long
 def test_doctor_names_the_node_that_two_voters_share(tmp_path: Path) -> None:
-    namespace = Namespace(tmp_path, build(WITH_VOTERS), forks=True)
+    namespace = Namespace(tmp_path, package("voters-open"), forks=True)
     namespace.node_count = 2
     with closing(namespace):
         worker, _ = start_with_voters(namespace, tls=False)
@@ -137,7 +133,7 @@ def test_doctor_names_the_node_that_two_voters_share(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("setup", ["voters", "voters-secure"])
+@pytest.mark.parametrize("setup", ["voters-open", "voters-secure"])
 def test_a_backup_is_restored_as_the_manual_says(tmp_path: Path, setup: str) -> None:
     tls = setup == "voters-secure"
     certificate = secret_of(Authority(tmp_path))

@@ -37,8 +37,10 @@ INSTALLATIONS = {
     "first": WITH_VOTERS,
     "production": PRODUCTION,
     "own-redis": WITH_OWN_REDIS,
-    "workers": write_kustomization("workers service", "options/monitoring options/network-policy options/autoscaling"),
-    "voters": write_kustomization("voters service", "service/voters options/monitoring"),
+    "workers": write_kustomization(
+        "workers-open service", "options/monitoring options/network-policy options/autoscaling"
+    ),
+    "voters": write_kustomization("voters-open service", "service/voters-open options/monitoring"),
     "voters-secure": write_kustomization("voters-secure service", "service/voters-secure options/outside"),
 }
 
@@ -134,21 +136,10 @@ def test_a_new_installation_gets_all_pods(shell: Shell, name: str) -> None:
 @pytest.mark.parametrize("name", INSTALLATIONS)
 def test_an_update_of_the_last_release_gets_all_pods(shell: Shell, last_release: Path, name: str) -> None:
     set_quota(shell)
-    prepare(shell, last_release, INSTALLATIONS[name])
+    prepare(shell, last_release, INSTALLATIONS[name].replace("-open", ""))  # the upgrade step
     shell.run("kubectl apply -k .")
     prepare(shell, ROOT, INSTALLATIONS[name])
     shell.run(UPDATE)
-    replace_pods(shell)
-    wait_for_pods(shell)
-
-
-@pytest.mark.parametrize("files", ["kubernetes kubernetes-quorum", "kubernetes-secure kubernetes-outside"])
-def test_the_single_files_replace_those_of_the_last_release(shell: Shell, last_release: Path, files: str) -> None:
-    set_quota(shell)
-    options = " ".join(f"-f redbroker/deploy/{name}.yaml" for name in files.split())
-    for clone in (last_release, ROOT):
-        prepare(shell, clone, "")
-        shell.run(UPDATE.replace("-k .", options))
     replace_pods(shell)
     wait_for_pods(shell)
 
@@ -177,7 +168,7 @@ def test_kubectl_shows_the_progress_of_an_update(shell: Shell) -> None:
     assert shell.run(f"{command} --watch=false").count("Waiting for") == 3
 
 
-@pytest.mark.parametrize("setup", ["voters", "voters-secure"])
+@pytest.mark.parametrize("setup", ["voters-open", "voters-secure"])
 def test_pods_are_paused_for_a_restore_and_resumed(shell: Shell, setup: str) -> None:
     set_quota(shell)
     templates = []
@@ -198,11 +189,11 @@ def read_secret(shell: Shell, name: str) -> dict[str, bytes]:
 
 
 def test_the_manual_creates_the_secrets_that_pods_mount(shell: Shell) -> None:
-    shell.run("mkdir tls storage-tls; for name in tls.crt tls.key ca.crt; do touch tls/$name storage-tls/$name; done")
-    shell.run(find_script(MANUAL, "openssl rand"))
+    prepare(shell, ROOT, INSTALLATIONS["voters-secure"])
+    commands = find_script(MANUAL, "secrets.sh").splitlines()
+    shell.run("\n".join(command for command in commands if "secret" in command))
     passwords = read_secret(shell, "redbroker")
     assert all(re.fullmatch(rb"[0-9a-f]{48}", password) for password in passwords.values())
-    prepare(shell, ROOT, INSTALLATIONS["voters-secure"])
     for resource in yaml.safe_load_all(shell.run("kubectl kustomize .")):
         pod = resource.get("spec", {}).get("template", {}).get("spec", {})
         for volume in pod.get("volumes", ()):

@@ -1,7 +1,10 @@
-"""What Kustomize builds from deploy/kubernetes: Kubernetes accepts it, also as an update of the single files."""
+"""What Kustomize builds from deploy/kubernetes: Kubernetes accepts it, also as an update."""
 
 import functools
 import json
+import re
+import subprocess
+from pathlib import Path
 from typing import Any
 
 import jsonschema
@@ -9,7 +12,6 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from deploy.kubernetes.single_files import build, files, package
 from redbroker import __version__
 from redbroker.base.units import parse_size_bytes
 from redbroker.broker.memory_limit import RECENT_SHARE
@@ -24,8 +26,10 @@ from tests.support.kubernetes import (
     SERVICE_WITHOUT_LOGINS,
     WITH_OWN_REDIS,
     WITH_VOTERS,
+    build,
     needs_kustomize,
     one,
+    package,
     read,
 )
 from tests.support.tools import missing
@@ -36,13 +40,13 @@ SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
 
 @functools.cache
 def everything() -> list[Any]:
-    """Each different object of the manual's examples, of the other folders, and of the single files."""
+    """Each different object of the manual's examples, and of the other folders."""
     examples = WITH_VOTERS, PRODUCTION, WITH_OWN_REDIS, SERVICE, SERVICE_WITHOUT_LOGINS
     found = [each for example in examples for each in build(example)] + package("service")
     found += read("kubernetes/service/keda-prometheus.yaml")
-    found += package("voters", "monitoring", "network-policy", "autoscaling")
+    found += package("voters-open", "monitoring", "network-policy", "autoscaling")
     found += package("voters-secure", "monitoring-secure", "network-policy", "outside")
-    found += read(*(f"kubernetes{end}.yaml" for end in ("", "-secure", "-quorum", "-outside")))
+    found += package("workers-open") + package("workers-secure")
     return list({json.dumps(each, sort_keys=True): each for each in found}.values())
 
 
@@ -54,9 +58,41 @@ def templates() -> list[Any]:
     return [each["spec"]["template"] for each in everything() if "template" in each.get("spec", {})]
 
 
-def test_the_single_files_are_up_to_date() -> None:
-    for path, text in files().items():
-        assert path.read_text() == text, f"{path} is out of date: python -m deploy.kubernetes.single_files"
+@pytest.mark.parametrize("example", [WITH_VOTERS, PRODUCTION, WITH_OWN_REDIS], ids=["first", "production", "own"])
+def test_no_installation_of_the_manual_has_a_port_without_a_password(example: str) -> None:
+    resources = build(example)
+    assert "ALLOW_ANONYMOUS" not in str(resources)
+    for copies in (each for each in resources if (each["kind"], each["metadata"]["name"]) == ("StatefulSet", "valkey")):
+        assert "requirepass" in str(copies)
+
+
+def test_only_the_folders_that_say_so_are_open() -> None:
+    setups = [path.name for pattern in ("workers*", "voters*") for path in (ROOT / "deploy/kubernetes").glob(pattern)]
+    assert sorted(name for name in setups if "ALLOW_ANONYMOUS" in str(package(name))) == ["voters-open", "workers-open"]
+
+
+@pytest.mark.needs("openssl")
+def test_the_script_makes_certificates_for_all_names_that_the_first_installation_uses(tmp_path: Path) -> None:
+    script = ["sh", ROOT / "deploy/kubernetes/secrets.sh", "shop", "kafka-0.example.org"]
+    subprocess.run(script, cwd=tmp_path, check=True, capture_output=True)
+    secrets = tmp_path / "secrets"
+    files = {path: path.read_bytes() for path in secrets.rglob("*") if path.is_file()}
+    assert secrets.stat().st_mode & 0o077 == 0
+    assert not [path for path in files if path.name == "ca.key" and path.parent != secrets]
+
+    def is_valid(folder: str, name: str) -> bool:
+        check = ["openssl", "verify", "-x509_strict", "-verify_hostname", name, "-CAfile", "ca.crt", "tls.crt"]
+        return subprocess.run(check, cwd=secrets / folder, capture_output=True).returncode == 0
+
+    storage_names = set(re.findall(r"(?:valkey|voter)-[0-9][.][a-z]+", str(build(WITH_VOTERS))))
+    assert len(storage_names) == 6
+    assert all(is_valid("storage-tls", name) for name in storage_names)
+    worker_names = "redbroker", "redbroker-2.redbroker-workers.shop.svc.cluster.local", "kafka-0.example.org"
+    assert all(is_valid("tls", name) for name in worker_names)
+    assert not is_valid("tls", "valkey-0.valkey")
+
+    subprocess.run(script, cwd=tmp_path, check=True, capture_output=True)
+    assert files == {path: path.read_bytes() for path in files}
 
 
 def test_the_objects_of_kubernetes_are_valid() -> None:
@@ -148,16 +184,14 @@ def test_each_combination_can_replace_the_files_of_earlier_versions() -> None:
 def test_pods_stop_one_at_a_time() -> None:
     for each in everything():
         if each["kind"] == "StatefulSet":
-            budget = one(
-                read("kubernetes.yaml", "kubernetes-quorum.yaml"), "PodDisruptionBudget", each["metadata"]["name"]
-            )
+            budget = one(package("voters-open"), "PodDisruptionBudget", each["metadata"]["name"])
             assert budget["spec"] == {"maxUnavailable": 1, "selector": each["spec"]["selector"]}
             assert each["spec"]["minReadySeconds"] > 0
 
 
 def test_copies_have_the_same_options_as_in_compose() -> None:
     compose = yaml.safe_load((ROOT / "deploy" / "quorum.yml").read_text())["services"]["valkey-1"]["command"].split()
-    [copy] = one(read("kubernetes-quorum.yaml"), "StatefulSet", "valkey")["spec"]["template"]["spec"]["containers"]
+    [copy] = one(package("voters-open"), "StatefulSet", "valkey")["spec"]["template"]["spec"]["containers"]
     assert set(compose) ^ set(" ".join(copy["command"] + copy["args"]).split()) == {"512mb", "$(MAXMEMORY)"}
 
 
@@ -171,9 +205,9 @@ def test_the_autoscaler_alone_decides_the_number_of_workers() -> None:
     ("folders", "fix"),
     [
         ("workers-secure autoscaling outside", "remove-autoscaling"),
-        ("workers outside", "use-workers-secure-or-voters-secure"),
-        ("voters outside", "use-workers-secure-or-voters-secure"),
-        ("voters monitoring-secure", "use-workers-secure-or-voters-secure"),
+        ("workers-open outside", "use-workers-secure-or-voters-secure"),
+        ("voters-open outside", "use-workers-secure-or-voters-secure"),
+        ("voters-open monitoring-secure", "use-workers-secure-or-voters-secure"),
         ("workers-secure monitoring", "use-monitoring-secure"),
         ("voters-secure monitoring", "use-monitoring-secure"),
     ],

@@ -18,7 +18,7 @@ spec:
           command: [python, -m, examples.observed_service]
           env:
             # Your own Redis: the same REDBROKER_STORAGE_… as the workers have, with their secrets. With the voters of
-            # this package, add the folder voters or voters-secure as a component instead.
+            # this package, add the folder voters-secure or voters-open as a component.
             - {name: REDBROKER_STORAGE_URL, value: "redis://valkey:6379"}
             - {name: REDBROKER_APP_HTTP, value: "0.0.0.0:8080"}
           ports: [{name: http, containerPort: 8080}]

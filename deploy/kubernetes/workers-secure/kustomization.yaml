@@ -1,3 +1,3 @@
 # Workers for your own Redis, with TLS, logins and ACLs. It needs secrets: docs/guides/kubernetes.md#tls-and-passwords
-resources: [../workers]
+resources: [../workers-open]
 components: [../options/logins]

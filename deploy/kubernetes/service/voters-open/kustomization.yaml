@@ -1,4 +1,4 @@
-# Connects the service to the storage of deploy/kubernetes/voters.
+# Connects the service to the storage of deploy/kubernetes/voters-open.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
