@@ -301,7 +301,9 @@ async def test_a_handler_that_sends_waits_for_a_real_registry(valkey: Server, re
     assert (seen, dead) == ([Order(1, 5)], [])
 
 
-async def test_the_time_limit_applies_again_after_the_wait(valkey: Server, registry: HttpRegistry) -> None:
+async def test_the_time_limit_applies_again_after_the_wait(
+    valkey: Server, registry: HttpRegistry, caplog: pytest.LogCaptureFixture
+) -> None:
     app = app_of(valkey, registry)
     orders = app.topic("orders", value=Order, value_schema=Avro(ORDER))
 
@@ -312,7 +314,7 @@ async def test_the_time_limit_applies_again_after_the_wait(valkey: Server, regis
 
     async with app:
         await app.send("ids", 1)
-        await until(lambda: app.health()["subscriptions"][0]["retried"])
+        await until(lambda: "its key waits until it succeeds: TimeoutError" in caplog.text)
 
 
 @pytest.mark.virtual_time
