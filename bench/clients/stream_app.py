@@ -49,7 +49,7 @@ def application(storage: str, job: str) -> RedBroker:
     elif job in ("count", "take-over"):
         orders.group_by_key().count().to("results")
     else:
-        windows = tumbling(timedelta(milliseconds=WINDOW_MS))
+        windows = tumbling(timedelta(milliseconds=WINDOW_MS), grace="0s")
         orders.group_by_key().windowed_by(windows).final().count().to("results")
     return app
 

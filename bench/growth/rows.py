@@ -273,9 +273,11 @@ async def add_and_end_member(stage: Stage) -> None:
 HOUR = timedelta(hours=1)
 STREAMS: dict[str, Callable[[RedBroker, str], Any]] = {
     "count": lambda app, name: app.stream(name).group_by_key().count(store="counts"),
-    "window": lambda app, name: app.stream(name).group_by_key().windowed_by(tumbling(HOUR)).count(),
-    "session": lambda app, name: app.stream(name).group_by_key().windowed_by(session(HOUR)).count(),
-    "join": lambda app, name: app.stream(name).join(app.stream("other"), lambda one, other: one, within=HOUR),
+    "window": lambda app, name: app.stream(name).group_by_key().windowed_by(tumbling(HOUR, grace="0s")).count(),
+    "session": lambda app, name: app.stream(name).group_by_key().windowed_by(session(HOUR, grace="0s")).count(),
+    "join": lambda app, name: app.stream(name).join(
+        app.stream("other"), lambda one, other: one, within=HOUR, grace="0s"
+    ),
     "history": lambda app, name: app.table(name, history=HOUR),
 }
 """What an app does with the topic of this name."""

@@ -46,14 +46,17 @@ async def look_up(value: Any) -> Any: ...
     ("write", "message"),
     [
         # windows, and others that only functions of the SDK return
-        (lambda: grouped().windowed_by(MINUTE), r"tumbling\(timedelta\(seconds=60\)\)"),
-        (lambda: grouped().windowed_by(tumbling), r'tumbling\("5m"\)'),
+        (lambda: grouped().windowed_by(MINUTE), r"tumbling\(timedelta\(seconds=60\), grace="),
+        (lambda: grouped().windowed_by(tumbling), r'tumbling\("5m", grace="10s"\)'),
         (lambda: app().stream("clicks").join("users", lambda click, user: click), r"joins .* not str. Fix: app.table"),
         (lambda: app().stream("clicks").merge("users"), r"merges .* not str. Fix: use .to_stream"),
         (lambda: app().stream("clicks", timestamp="at"), "timestamp='at' is not a function"),
         # durations
-        (lambda: grouped().windowed_by(tumbling(MINUTE), retention=5), "retention = 5 is wrong: it has no unit"),
-        (lambda: grouped().windowed_by(tumbling(MINUTE), retention="30s"), 'the minimum is "60s"'),
+        (
+            lambda: grouped().windowed_by(tumbling(MINUTE, grace="0s"), retention=5),
+            "retention = 5 is wrong: it has no unit",
+        ),
+        (lambda: grouped().windowed_by(tumbling(MINUTE, grace="0s"), retention="30s"), 'the minimum is "60s"'),
         # numbers
         (lambda: Retry(attempts=2.5), r"attempts = 2\.5 is wrong: it is a whole number"),
         (lambda: subscribe(concurrency="5"), "concurrency = '5' is wrong: it is a number, as in concurrency=5"),
@@ -72,7 +75,7 @@ async def look_up(value: Any) -> Any: ...
         (lambda: app().table(app().topic("known")), 'Fix: topic="known"'),
         (lambda: app().global_table(app().topic("known")), 'Fix: topic="known"'),
         (lambda: app().stream("clicks", dlq="my dlq"), "'my dlq' contains characters"),
-        (lambda: grouped().windowed_by(tumbling(MINUTE), late="my late"), "'my late' contains characters"),
+        (lambda: grouped().windowed_by(tumbling(MINUTE, grace="0s"), late="my late"), "'my late' contains characters"),
         (lambda: app().stream("clicks").repartition(name="by user"), "'shop-by user' contains characters"),
         (lambda: grouped().count(store=5), "store=5 is not a string"),
         (lambda: subscribe(dlq=True), "dlq is an object of bool, but it must be the name of a topic"),

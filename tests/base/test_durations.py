@@ -334,21 +334,23 @@ def grouped(app: Any) -> Any:
 
 
 def join(app: Any, **window: Any) -> Any:
-    return app.stream("s").join(app.stream("other"), lambda left, right: left, **{"within": "1s", **window})
+    return app.stream("s").join(
+        app.stream("other"), lambda left, right: left, **{"within": "1s", "grace": "0s", **window}
+    )
 
 
 def process(key: Any, value: Any, ctx: Any) -> None: ...
 
 
 WINDOWS: dict[str, tuple[Callable[[Any], Any], str]] = {
-    "tumbling(size)": (tumbling, "size_ms"),
+    "tumbling(size)": (lambda d: tumbling(d, grace="0s"), "size_ms"),
     "tumbling(grace)": (lambda d: tumbling("1s", grace=d), "grace_ms"),
-    "hopping(size)": (lambda d: hopping(d, "1s"), "size_ms"),
-    "hopping(advance)": (lambda d: hopping("1h", d), "advance_ms"),
+    "hopping(size)": (lambda d: hopping(d, "1s", grace="0s"), "size_ms"),
+    "hopping(advance)": (lambda d: hopping("1h", d, grace="0s"), "advance_ms"),
     "hopping(grace)": (lambda d: hopping("2s", "1s", grace=d), "grace_ms"),
-    "sliding(difference)": (sliding, "difference_ms"),
+    "sliding(difference)": (lambda d: sliding(d, grace="0s"), "difference_ms"),
     "sliding(grace)": (lambda d: sliding("1s", grace=d), "grace_ms"),
-    "session(gap)": (session, "gap_ms"),
+    "session(gap)": (lambda d: session(d, grace="0s"), "gap_ms"),
     "session(grace)": (lambda d: session("1s", grace=d), "grace_ms"),
 }
 TOPOLOGIES: dict[str, Callable[[Any, Any], object]] = {
@@ -370,8 +372,10 @@ TOPOLOGIES: dict[str, Callable[[Any, Any], object]] = {
     "Grouped.reduce(ttl)": lambda app, d: grouped(app).reduce(max, ttl=d),
     "Grouped.aggregate(ttl)": lambda app, d: grouped(app).aggregate(int, lambda value, total: total, ttl=d),
     "Grouped.process(idle)": lambda app, d: grouped(app).process(process, idle=d),
-    "Grouped.windowed_by(retention)": lambda app, d: grouped(app).windowed_by(tumbling("1s"), retention=d).count(),
-    "Grouped.windowed_by(idle)": lambda app, d: grouped(app).windowed_by(tumbling("1s"), idle=d).count(),
+    "Grouped.windowed_by(retention)": lambda app, d: (
+        grouped(app).windowed_by(tumbling("1s", grace="0s"), retention=d).count()
+    ),
+    "Grouped.windowed_by(idle)": lambda app, d: grouped(app).windowed_by(tumbling("1s", grace="0s"), idle=d).count(),
 }
 CLIENT_WAITS = {
     "Consumer.getmany": "timeout_ms",
@@ -509,7 +513,7 @@ def test_the_stored_description_is_the_same_however_a_duration_is_written(place:
 
 
 def test_stored_windows_are_described_as_before() -> None:
-    topology = built(lambda app, d: grouped(app).windowed_by(session(d)).count(store="visits"), "1.1s")
+    topology = built(lambda app, d: grouped(app).windowed_by(session(d, grace="0s")).count(store="visits"), "1.1s")
     assert topology.describe().parts[0].stores["visits"].window == "session 1100"
 
 
@@ -599,10 +603,13 @@ def test_the_annotations_accept_texts_and_timedeltas() -> None:
         (lambda: Retry(backoff_s=timedelta(seconds=-1)), 'is wrong: the minimum is "0s".'),
         (lambda: worker(timeout_s="0s"), "timeout_s = '0s' is wrong: expected more than 0."),
         (lambda: subscription(stuck_after_s=timedelta()), "is wrong: expected more than 0."),
-        (lambda: tumbling(5), 'size = 5 is wrong: it has no unit; expected a time with a unit, such as "30s"'),
-        (lambda: tumbling("0s"), "size = '0s' is wrong: the minimum is \"1ms\"."),
-        (lambda: tumbling("1.5ms"), "size = '1.5ms' is wrong: expected a whole number of milliseconds."),
-        (lambda: session(timedelta(microseconds=1)), "is wrong: expected a whole number of milliseconds."),
+        (
+            lambda: tumbling(5, grace="0s"),
+            'size = 5 is wrong: it has no unit; expected a time with a unit, such as "30s"',
+        ),
+        (lambda: tumbling("0s", grace="0s"), "size = '0s' is wrong: the minimum is \"1ms\"."),
+        (lambda: tumbling("1.5ms", grace="0s"), "size = '1.5ms' is wrong: expected a whole number of milliseconds."),
+        (lambda: session(timedelta(microseconds=1), grace="0s"), "is wrong: expected a whole number of milliseconds."),
     ],
 )
 def test_an_error_names_the_argument_and_what_is_right(write: Callable[[], Any], message: str) -> None:
@@ -623,7 +630,7 @@ def test_computed_durations_need_no_check_by_the_program() -> None:
 
 def test_streams_take_long_times_exactly() -> None:
     for duration in (timedelta(days=400_000, milliseconds=1), "400000d1ms"):
-        assert session(duration).gap_ms == 400_000 * 86_400_000 + 1
+        assert session(duration, grace="0s").gap_ms == 400_000 * 86_400_000 + 1
 
 
 def test_false_and_less_than_a_millisecond_count_as_zero() -> None:

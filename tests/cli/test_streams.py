@@ -167,7 +167,7 @@ def sum_orders(
         timestamp = (lambda order: order * 1_000) if timed else None
         grouped: Any = app.stream("orders", partitions=1, dlq="dead", timestamp=timestamp).map(check).group_by_key()
         if timed:
-            grouped = grouped.windowed_by(tumbling("1s"), retention="1h")
+            grouped = grouped.windowed_by(tumbling("1s", grace="0s"), retention="1h")
         grouped.reduce(lambda total, order: total + order, store="total")
         async with app:
             for order in orders:

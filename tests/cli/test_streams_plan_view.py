@@ -15,7 +15,7 @@ def test_each_kind_of_delay_is_shown() -> None:
     app = RedBroker(application_id="shop")
     orders = app.stream("orders")
     orders.group_by_key().windowed_by(tumbling("1d", grace="90s")).final().count(store="daily")
-    orders.join(app.stream("payments"), max, within="1m", how="left", name="paid")
+    orders.join(app.stream("payments"), max, within="1m", grace="0s", how="left", name="paid")
     orders.to_table(store="recent", ttl="1h")
     assert list_notes(app) == [
         "daily holds results back for 1m 30s to 1d 1m 30s",
@@ -27,7 +27,7 @@ def test_each_kind_of_delay_is_shown() -> None:
 def test_a_copy_of_a_stream_names_its_topic() -> None:
     app = RedBroker(application_id="shop")
     orders = app.stream("orders")
-    orders.join(orders.repartition(name="moved"), max, within="1m", name="pairs")
+    orders.join(orders.repartition(name="moved"), max, within="1m", grace="0s", name="pairs")
     assert list_notes(app) == [
         "[shop-moved] is awaited: the task waits for orders",
         "[shop-pairs-copy] is a copy of orders",

@@ -86,7 +86,7 @@ async def test_with_idle_the_application_can_run_during_the_import(
     monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.url)
     application, closing, _ = read_examples(PAGE)
     names: dict[str, Any] = {"__name__": __name__}
-    run_examples(names, application.replace('tumbling("1d")', 'tumbling("1d"), idle="1h"'), closing)
+    run_examples(names, application.replace('grace="0s")', 'grace="0s"), idle="1h"'), closing)
     names["days"].to_table(store="results")
     async with names["app"] as app:
         await load(valkey.url, names, pause_s=20)

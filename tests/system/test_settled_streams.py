@@ -24,9 +24,11 @@ def build_chained_windows() -> RedBroker:
     """Return an app in which a final window with `idle` gets the results of another one."""
     app = RedBroker(application_id="shop")
     by_shop = app.stream("sales", partitions=2).group_by(lambda sale: sale["shop"])
-    counts = by_shop.windowed_by(tumbling("10s"), idle="5s").final().count()
+    counts = by_shop.windowed_by(tumbling("10s", grace="0s"), idle="5s").final().count()
     together = counts.group_by(lambda window, count: "all")
-    together.windowed_by(tumbling("30s"), idle="5s").final().reduce(lambda total, count: total + count).to("totals")
+    together.windowed_by(tumbling("30s", grace="0s"), idle="5s").final().reduce(lambda total, count: total + count).to(
+        "totals"
+    )
     return app
 
 

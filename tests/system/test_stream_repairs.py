@@ -45,7 +45,7 @@ async def resend_and_settle(app: RedBroker, selection: Selection) -> ResendOutco
 @pytest.mark.parametrize("is_named", [False, True])
 async def test_a_record_that_a_join_keeps_is_not_sent_without_a_warning(app: RedBroker, is_named: bool) -> None:
     one, two = (app.stream(name, partitions=1, dlq="dead") for name in ("one", "two"))
-    one.join(two, lambda a, b: a - b, within="1m").to("out")
+    one.join(two, lambda a, b: a - b, within="1m", grace="0s").to("out")
     selection = Selection(FIRST, again=True) if is_named else Selection()
     async with app:
         await app.send("one", "x", key="ann")
@@ -93,7 +93,7 @@ async def test_a_part_that_fails_again_is_a_dead_letter_of_its_original(app: Red
 
 async def test_a_resend_says_that_the_record_counts_in_a_later_window(app: RedBroker) -> None:
     wrong = {"tea"}
-    windows = app.stream("in", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m"))
+    windows = app.stream("in", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m", grace="0s"))
     windows.aggregate(lambda: 0, lambda item, count: count + 1 // (item not in wrong), store="counts")
     async with app:
         sent_ms = time.time_ns() // 1_000_000 - 3_600_000
@@ -247,7 +247,7 @@ async def test_a_row_that_cannot_leave_its_group_is_not_offered_as_repairable(ap
 async def test_a_failed_result_without_its_record_is_named_until_it_is_dismissed(
     app: RedBroker, has_new_key: bool
 ) -> None:
-    windows = app.stream("in", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m")).final()
+    windows = app.stream("in", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m", grace="0s")).final()
     counts = windows.count().select_key(lambda count: "all")
     (counts.repartition() if has_new_key else counts).map(lambda count: count // 0).to("out")
     now_ms = int(time.time() * 1000)
@@ -344,7 +344,7 @@ async def test_parts_are_counted_and_give_no_advice_to_dismiss_the_letter_of_a_h
 
 async def test_a_result_without_an_original_returns_to_the_row_of_its_key(app: RedBroker) -> None:
     wrong = {"all"}
-    windows = app.stream("in", partitions=4, dlq="dead").group_by_key().windowed_by(tumbling("1m")).final()
+    windows = app.stream("in", partitions=4, dlq="dead").group_by_key().windowed_by(tumbling("1m", grace="0s")).final()
     by_digit = windows.count().group_by(lambda window, count: int(window.key))
     by_digit.aggregate(int, lambda count, total: total + count // (not wrong), store="totals")
     now_ms = int(time.time() * 1000)

@@ -19,5 +19,5 @@ async def use(d: str | timedelta) -> None:
     await Consumer(auto_commit_interval_ms=d).getmany(timeout_ms=d)
     await Admin().alter_configs("t", {"retention.ms": d})
     blocking.Consumer().commit(timeout_ms=d)
-    tumbling(5)  # type: ignore[arg-type]
+    tumbling(5, grace="0s")  # type: ignore[arg-type]
     Retry(backoff_s=b"5s")  # type: ignore[arg-type]

@@ -24,7 +24,7 @@ app, hour = RedBroker(application_id="shop"), timedelta(hours=1)
 orders = app.stream("orders", value=Order, partitions=3)
 users, regions = app.table("users", value=User, ttl=hour), app.global_table("regions", key=int, value=User)
 large, small = orders.branch(lambda order: order.cents > 100)
-hours = orders.group_by_key().windowed_by(tumbling(hour))
+hours = orders.group_by_key().windowed_by(tumbling(hour, grace="0s"))
 
 
 def check(order: Order, ctx: KeyContext) -> None:
@@ -59,7 +59,7 @@ orders.map(lambda order: order.user).flat_map(lambda user: user.limit)  # type: 
 orders.join(users, lambda order, user: user.cents)  # type: ignore[attr-defined]
 orders.join(users, lambda order, user: user.limit, how="left")  # type: ignore[call-overload]
 orders.join(regions, lambda order, region: region.cents, on=lambda order: order.cents)  # type: ignore[attr-defined]
-orders.join(orders, lambda order, other: other.limit, within=hour)  # type: ignore[attr-defined]
+orders.join(orders, lambda order, other: other.limit, within=hour, grace="0s")  # type: ignore[attr-defined]
 orders.group_by_key().reduce(lambda one, other: one if one.limit else other)  # type: ignore[attr-defined]
 orders.group_by_key().aggregate(lambda: 0, lambda order, sum: sum + order.limit)  # type: ignore[attr-defined]
 hours.aggregate(lambda: 0, lambda order, sum: sum + order.limit)  # type: ignore[attr-defined]

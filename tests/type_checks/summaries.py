@@ -27,7 +27,7 @@ assert_type(orders.top(3, lambda order: order.cents), Table[str, list[Order]])
 assert_type(orders.count().top(3), Table[str, list[tuple[str, int]]])
 assert_type(app.stream("cents", key=str, value=int).group_by_key().mean(), Table[str, float])
 
-days = orders.windowed_by(tumbling("1d"))
+days = orders.windowed_by(tumbling("1d", grace="0s"))
 assert_type(days.min(lambda order: order.cents), Table[WindowedKey[str], int])
 assert_type(days.final().mean(lambda order: order.cents), Stream[WindowedKey[str], float])
 assert_type(days.count().top(3), Table[WindowedKey[str], list[tuple[str, int]]])

@@ -14,7 +14,7 @@ async def test_streams_are_measured() -> None:
     app.metrics(registry)
     orders = app.stream("orders", partitions=1, timestamp=lambda order: order["ms"])
     orders.filter(lambda order: order["cents"]).group_by_key().count(store="totals").to("totals")
-    orders.group_by_key().windowed_by(tumbling(timedelta(seconds=1))).count(store="per-second")
+    orders.group_by_key().windowed_by(tumbling(timedelta(seconds=1), grace="0s")).count(store="per-second")
 
     def value(name: str, **labels: str) -> float | None:
         return registry.get_sample_value(f"redbroker_streams_{name}", {"application": "shop", **labels})

@@ -153,7 +153,7 @@ async def test_all_that_an_app_writes_for_old_events_is_kept_with_its_timestamp(
     flights = app.stream("flights", partitions=1, on_failure="dead-letter", dlq="dead")
     checked = flights.map(lambda seats: 1 / seats)
     checked.to(lambda key, value: "chosen")
-    checked.group_by(lambda _: "all").windowed_by(tumbling("1h"), late="late").final().count().to("hours")
+    checked.group_by(lambda _: "all").windowed_by(tumbling("1h", grace="0s"), late="late").final().count().to("hours")
 
     @app.topics["flights"].subscribe(group="billing", retry=Retry(attempts=2), dlq="unbilled")
     async def bill(seats: int) -> None:

@@ -65,7 +65,7 @@ def list_times(values: list[tuple[str, int]]) -> list[int]:
 
 
 def declare_join(how: str, stream: Callable[[str], Any]) -> Any:
-    return stream("a").join(stream("b"), lambda one, two: [one, two], within=WITHIN, how=how)
+    return stream("a").join(stream("b"), lambda one, two: [one, two], within=WITHIN, grace="0s", how=how)
 
 
 def expect_join(how: str, a: list[Row], b: list[Row]) -> list[Any]:
@@ -109,7 +109,7 @@ def expect_lists(a: list[Row], b: list[Row]) -> list[Any]:
 
 def declare_windows(stream: Callable[[str], Any]) -> Any:
     """The windows of all keys, in the order in which they end, through a second internal topic."""
-    counted = stream("a").merge(stream("b")).group_by_key().windowed_by(tumbling(WITHIN)).final()
+    counted = stream("a").merge(stream("b")).group_by_key().windowed_by(tumbling(WITHIN, grace="0s")).final()
     latest = counted.aggregate(lambda: 0, lambda value, latest: max(latest, value[1]))
     return latest.map(lambda latest: [latest]).group_by(lambda _: "all").reduce(lambda one, two: one + two).to_stream()
 

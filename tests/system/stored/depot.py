@@ -41,7 +41,7 @@ def depot(storage: str, *, store: str | None = "sizes", within: str = "1m") -> R
     options: dict[str, Any] = {"timestamp": stamp, "partitions": 1, "dlq": "depot.dlq"}
     parcels, scans, trucks = (app.stream(each, **options) for each in ("parcels", "scans", "trucks"))
     parcels.map(lambda parcel: parcel["kg"]).group_by(lambda kg: "all", name="all").aggregate(list, note, store=store)
-    trucks.join(scans, times, within=within, name="scanned").to("scanned")
+    trucks.join(scans, times, within=within, grace="0s", name="scanned").to("scanned")
     trucks.join(app.table("tolls", history="10m", **options), times, name="priced").to("priced")
     app.table("shelves", **options).group_by(lambda shelf: "hall", name="by-hall").aggregate(
         int, lambda shelf, kg: kg + shelf["kg"], lambda shelf, kg: kg - shelf["kg"], store="loads"

@@ -134,7 +134,7 @@ async def count_ticks(storage: str) -> None:
         await send(storage, "ticks", "clock", second)
     app = RedBroker(storage, application_id="clocks")
     ticks = app.stream("ticks", timestamp=lambda tick: YEAR_2020_MS + tick["s"] * 1000)
-    ticks.group_by_key().windowed_by(tumbling("1m")).count(store="tick-counts")
+    ticks.group_by_key().windowed_by(tumbling("1m", grace="0s")).count(store="tick-counts")
     async with app:
         await settled(app)
 

@@ -46,11 +46,11 @@ def build_app(storage: str) -> RedBroker:
     moved_trips = trips.join(vans, lambda trip, van: trip, name="left").repartition(name="moved")
     moved_trips.join(vans, lambda trip, van: van["kind"], name="returned").to_table(store="returns")
 
-    ride_counts = rides.group_by_key().windowed_by(tumbling("1m")).final().count(store="open-rides")
+    ride_counts = rides.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().count(store="open-rides")
     charges = ride_counts.select_key(lambda window, count: window.key).repartition(name="by-van")
     charges.join(fares, lambda count, fare: [count, fare["cents"]], name="charged").to_table(store="charges")
 
-    stop_counts = stops.group_by_key().windowed_by(tumbling("1m")).count(store="stop-counts")
+    stop_counts = stops.group_by_key().windowed_by(tumbling("1m", grace="0s")).count(store="stop-counts")
     moved_counts = stop_counts.to_stream().repartition(name="moved-counts")
     crowds = moved_counts.join(stop_counts, lambda count, copied: [count, copied], name="busy")
     crowds.select_key(format_start).to_table(store="crowds")

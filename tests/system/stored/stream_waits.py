@@ -36,7 +36,7 @@ async def count_guests(storage: str, *, total: int, closed: int = 0) -> dict[str
     fast, slow = (app.stream(topic, timestamp=stamp) for topic in ("fast-gate", "slow-gate"))
     guests = fast.merge(slow).group_by_key()
     guests.count(store="total")
-    counts = guests.windowed_by(tumbling("1m"), idle=KEPT).final().count(store="guests")
+    counts = guests.windowed_by(tumbling("1m", grace="0s"), idle=KEPT).final().count(store="guests")
     counts.select_key(format_start).to_table(store="closed-minutes")
 
     async def read_closed() -> dict[str, int]:

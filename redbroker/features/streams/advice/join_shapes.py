@@ -30,7 +30,7 @@ TABLE_OF_DELAYED_RESULTS = Advice(
 DELAYED_RECORDS_MEET_WINDOWS = Advice(
     __name__,
     "The records of {lookup} come after their time, and get windows as they are then, or none that has closed.",
-    fix="add final() to these windows, and join their results as a stream, with within=",
+    fix="add final() to these windows, and join their results as a stream, with within= and grace=",
 )
 JOINED_BEFORE_OWN_CHANGE = Advice(
     __name__,

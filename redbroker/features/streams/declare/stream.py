@@ -386,7 +386,7 @@ class Stream(Flow[K, V]):
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY unless this stream is what an aggregate of tumbling windows
         with `final()` has returned.
 
-        flights.group_by(lambda flight: flight["dest"]).windowed_by(tumbling("1d")).final().count().top(3)
+        flights.group_by(lambda flight: flight["dest"]).windowed_by(tumbling("1d", grace="10s")).final().count().top(3)
         """
         ranking: Stream[Any, Any] = rank_keys(self, n, function, store)
         return ranking
@@ -491,7 +491,8 @@ class Stream(Flow[K, V]):
 
         within          largest difference of the times of partners. `before` and `after` replace it for partners that
                         are earlier or later than the record of this stream
-        grace           how long records can be out of order. Records without a partner come out after window and grace
+        grace           required: how long records can be out of order. Records without a partner come out after window
+                        and grace
         idle            how long a silent partition is awaited. If all are silent for so long, the stream time goes on
                         with the clock, so that the last ones come out
 
@@ -502,10 +503,10 @@ class Stream(Flow[K, V]):
                         with the clock, so that the last ones are joined
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument does not fit the other side, if two streams
-        have no window, or if a function has other parameters.
+        have no window or no `grace`, or if a function has other parameters.
 
         orders.join(customers, lambda order, customer: {**order, **customer})
-        orders.join(payments, lambda order, payment: {**order, **payment}, within="10m")
+        orders.join(payments, lambda order, payment: {**order, **payment}, within="10m", grace="1m")
 
         - Both limits of the window are inclusive. A record within `grace` meets each of its partners once.
         - A later record still meets the partners that are kept. It is counted as late if some may be forgotten, or if
@@ -740,7 +741,7 @@ class Grouped(Flow[K, V]):
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `windows` is something else, if a duration is wrong, or if
         `retention` is shorter than a window with its grace.
 
-        orders.group_by_key().windowed_by(tumbling("5m"), late="orders-late").final().count()
+        orders.group_by_key().windowed_by(tumbling("5m", grace="10s"), late="orders-late").final().count()
         """
         check_windows(windows)
         if late is not None:

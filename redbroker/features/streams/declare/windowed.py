@@ -1,6 +1,6 @@
 """What `windowed_by` returns: aggregates of each key and window.
 
-orders.group_by_key().windowed_by(tumbling("1m"), late="orders-late").final().count().to("orders-per-minute")
+orders.group_by_key().windowed_by(tumbling("1m", grace="10s"), late="orders-late").final().count().to("per-minute")
 """
 
 from collections.abc import Callable
@@ -77,7 +77,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
         KafkaError with STREAMS_INVALID_TOPOLOGY if `windowed_by` has got a `retention`, because final results are not
         kept.
 
-        orders.group_by_key().windowed_by(tumbling("1m")).final().count().to("orders-per-minute")
+        orders.group_by_key().windowed_by(tumbling("1m", grace="10s")).final().count().to("orders-per-minute")
         """
         if self._retention_ms is not None:
             raise build_topology_error(
@@ -95,7 +95,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
         `store` names the state, for `app.query`. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if that name is
         taken.
 
-        orders.group_by_key().windowed_by(tumbling("1m")).count(store="per-minute")
+        orders.group_by_key().windowed_by(tumbling("1m", grace="10s")).count(store="per-minute")
         """
         return self._aggregate(
             "count",
@@ -142,7 +142,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
 
-        orders.group_by_key().windowed_by(tumbling("1h")).sum(lambda order: order["cents"], store="spend")
+        orders.group_by_key().windowed_by(tumbling("1h", grace="10s")).sum(lambda order: order["cents"], store="spend")
         """
         return self._summarize(declare_sum(self, function), store)
 
@@ -191,7 +191,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
 
-        orders.group_by_key().windowed_by(tumbling("1h")).mean(lambda order: order["cents"])
+        orders.group_by_key().windowed_by(tumbling("1h", grace="10s")).mean(lambda order: order["cents"])
         """
         return self._summarize(declare_mean(self, function), store)
 
@@ -231,7 +231,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
 
-        orders.group_by_key().windowed_by(tumbling("1h")).min(lambda order: order["cents"])
+        orders.group_by_key().windowed_by(tumbling("1h", grace="10s")).min(lambda order: order["cents"])
         """
         return self._summarize(declare_extreme(self, min, function), store)
 
@@ -271,7 +271,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
 
-        orders.group_by_key().windowed_by(tumbling("1h")).max(lambda order: order["cents"])
+        orders.group_by_key().windowed_by(tumbling("1h", grace="10s")).max(lambda order: order["cents"])
         """
         return self._summarize(declare_extreme(self, max, function), store)
 
@@ -333,7 +333,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
         It also raises that error for the changes of a table without `distinct`, which would list a row twice.
 
-        orders.group_by_key().windowed_by(tumbling("1h")).top(3, lambda order: order["cents"])
+        orders.group_by_key().windowed_by(tumbling("1h", grace="10s")).top(3, lambda order: order["cents"])
         """
         return self._summarize(declare_top(self, n, function, distinct), store)
 
@@ -356,7 +356,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
 
         A session whose aggregate becomes None is deleted with its start and end, so later records do not join it.
 
-        prices.group_by_key().windowed_by(tumbling("1h")).reduce(max)
+        prices.group_by_key().windowed_by(tumbling("1h", grace="10s")).reduce(max)
         """
         self._types.register_value_functions(function)
 
@@ -428,7 +428,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):  # noqa: UP046 - see `K`
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a function has other parameters, if sessions lack `merge`,
         or if the name is taken.
 
-        orders.group_by_key().windowed_by(tumbling("1h")).aggregate(
+        orders.group_by_key().windowed_by(tumbling("1h", grace="10s")).aggregate(
             lambda: 0, lambda order, total: total + order["cents"]
         )
         """

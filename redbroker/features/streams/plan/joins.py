@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 from redbroker.base.durations import Span
 from redbroker.features.streams.plan.durations import parse_duration_ms
 from redbroker.features.streams.plan.nodes import build_topology_error
+from redbroker.features.streams.plan.windows import build_missing_grace_error
 
 How = Literal["inner", "left", "outer"]
 Joiner = Callable[[Any, Any, Any], Any]
@@ -51,13 +52,14 @@ def build_join_window(within: Span | None, before: Span | None, after: Span | No
     before_ms = within_ms if before is None else parse_duration_ms("before", before, min_ms=no_minimum)
     after_ms = within_ms if after is None else parse_duration_ms("after", after, min_ms=no_minimum)
     if before_ms is None or after_ms is None:
-        raise build_topology_error('a join of two streams needs a window. Fix: join(…, within="10m")')
-    window = JoinWindow(before_ms, after_ms, parse_duration_ms("grace", grace or "0s"))
-    if window.before_ms + window.after_ms < 0:
+        raise build_topology_error('a join of two streams needs a window. Fix: join(…, within="10m", grace="1m")')
+    if before_ms + after_ms < 0:
         raise build_topology_error(
             f"before={before} and after={after} leave no time for partners. Fix: their sum is at least 0"
         )
-    return window
+    if grace is None:
+        raise build_missing_grace_error("a join of two streams")
+    return JoinWindow(before_ms, after_ms, parse_duration_ms("grace", grace))
 
 
 def check_join_arguments(

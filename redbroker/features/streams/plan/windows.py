@@ -14,11 +14,13 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
+from functools import wraps
 from itertools import repeat
 from typing import Literal, NamedTuple, cast, get_args
 
 from redbroker.base.arguments import load_time_zone
 from redbroker.base.durations import Span
+from redbroker.base.errors import KafkaError
 from redbroker.features.streams.plan.durations import parse_duration_ms
 from redbroker.features.streams.plan.nodes import build_topology_error
 
@@ -36,7 +38,6 @@ __all__ = [
     "tumbling",
 ]
 
-NO_GRACE = timedelta()
 Period = Literal["day", "week", "month", "year"]
 
 
@@ -223,16 +224,37 @@ def check_windows(windows: object) -> None:
     if not isinstance(windows, Windows):
         size = repr(windows).removeprefix("datetime.") if isinstance(windows, Span) else '"5m"'
         raise build_topology_error(
-            f"an object of {type(windows).__name__} is not a window. Fix: windowed_by(tumbling({size}))"
+            f'an object of {type(windows).__name__} is not a window. Fix: windowed_by(tumbling({size}, grace="10s"))'
         )
 
 
-def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = None) -> TimeWindows:
+def build_missing_grace_error(operation: str) -> KafkaError:
+    """Return the error for a window or a join of streams without `grace`, for which no default is safe."""
+    return build_topology_error(
+        f"{operation} needs grace=: how long it waits for records that arrive out of order. Later ones are missing from"
+        ' its results. Fix: add grace="1m", or grace="0s" if records are always in order'
+    )
+
+
+def requires_grace[**Arguments, Made](make_windows: Callable[Arguments, Made]) -> Callable[Arguments, Made]:
+    """Let a call without `grace` raise an error that names the fix, in place of Python's TypeError."""
+
+    @wraps(make_windows)
+    def check_and_make(*arguments: Arguments.args, **options: Arguments.kwargs) -> Made:
+        if "grace" not in options:
+            raise build_missing_grace_error(f"{make_windows.__name__}()")
+        return make_windows(*arguments, **options)
+
+    return check_and_make
+
+
+@requires_grace
+def tumbling(size: Period | Span, *, grace: Span, tz: str | None = None) -> TimeWindows:
     """Return windows for `windowed_by` that follow each other, so that each record is in exactly one.
 
     size    a duration: windows begin at its multiples since 1970. With `tz`: "day", "week" (from Monday), "month" or
             "year"
-    grace   how long after its end a window still accepts records, in stream time
+    grace   how long after its end a window still accepts records, in stream time. Later ones are missing from it
     tz      the time zone of the calendar. If its clock changes, a day has 23 or 25 hours
 
     A window is one interval of time, so where a clock goes back across midnight, the repeated minutes are not grouped
@@ -242,7 +264,7 @@ def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = No
     given.
 
     orders.group_by_key().windowed_by(tumbling("5m", grace="10s")).count()
-    orders.group_by_key().windowed_by(tumbling("month", tz="Europe/Berlin")).final().count()
+    orders.group_by_key().windowed_by(tumbling("month", tz="Europe/Berlin", grace="10s")).final().count()
     """
     if isinstance(size, str) and size.isalpha():
         if size not in PERIODS:
@@ -250,17 +272,18 @@ def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = No
                 f'size={size!r} is unknown. Fix: use {", ".join(get_args(Period))} or a duration such as "1h"'
             )
         if tz is None:
-            raise build_topology_error(f'a {size} needs a time zone. Fix: tumbling("{size}", tz="Europe/Berlin")')
+            raise build_topology_error(f'a {size} needs a time zone. Fix: add tz="Europe/Berlin"')
         load_time_zone(tz)  # raises if it is unknown
         longest_ms = (24 * PERIODS[size].max_days + 1) * 3_600_000  # an hour more, if the clock changes
         return CalendarWindows(longest_ms, longest_ms, parse_duration_ms("grace", grace), cast("Period", size), tz)
     if tz is not None:
-        raise build_topology_error(f'tz={tz!r} needs a day, week, month or year. Fix: tumbling("day", tz="{tz}")')
+        raise build_topology_error(f'tz={tz!r} needs a day, week, month or year. Fix: tumbling("day", tz="{tz}", …)')
     size_ms = parse_duration_ms("size", size, min_ms=1)
     return TimeWindows(size_ms, size_ms, parse_duration_ms("grace", grace))
 
 
-def hopping(size: Span, advance: Span, *, grace: Span = NO_GRACE) -> TimeWindows:
+@requires_grace
+def hopping(size: Span, advance: Span, *, grace: Span) -> TimeWindows:
     """Return windows for `windowed_by` that last `size` and begin every `advance`.
 
     They overlap, so a record is in several.
@@ -268,7 +291,7 @@ def hopping(size: Span, advance: Span, *, grace: Span = NO_GRACE) -> TimeWindows
     A window accepts records until `grace` after its end, in stream time. Raises a KafkaError with
     STREAMS_INVALID_TOPOLOGY if a duration is wrong, or if `advance` is longer than `size`.
 
-    orders.group_by_key().windowed_by(hopping("1h", "5m")).count()
+    orders.group_by_key().windowed_by(hopping("1h", "5m", grace="10s")).count()
     """
     size_ms = parse_duration_ms("size", size, min_ms=1)
     advance_ms = parse_duration_ms("advance", advance, min_ms=1)
@@ -279,23 +302,25 @@ def hopping(size: Span, advance: Span, *, grace: Span = NO_GRACE) -> TimeWindows
     return TimeWindows(size_ms, advance_ms, parse_duration_ms("grace", grace))
 
 
-def sliding(difference: Span, *, grace: Span = NO_GRACE) -> SlidingWindows:
+@requires_grace
+def sliding(difference: Span, *, grace: Span) -> SlidingWindows:
     """Return windows for `windowed_by`: one for each set of a key's records that are at most `difference` apart.
 
     A window accepts records until `grace` after its end, in stream time. Raises a KafkaError with
     STREAMS_INVALID_TOPOLOGY if a duration is wrong.
 
-    logins.group_by_key().windowed_by(sliding("1m")).count()
+    logins.group_by_key().windowed_by(sliding("1m", grace="10s")).count()
     """
     return SlidingWindows(parse_duration_ms("difference", difference), parse_duration_ms("grace", grace))
 
 
-def session(gap: Span, *, grace: Span = NO_GRACE) -> SessionWindows:
+@requires_grace
+def session(gap: Span, *, grace: Span) -> SessionWindows:
     """Return windows for `windowed_by` that end when their key has no record for longer than `gap`.
 
     A session accepts records until `grace` after this gap, in stream time. A record between two sessions can merge
     them. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a duration is wrong.
 
-    clicks.group_by_key().windowed_by(session("30m")).count()
+    clicks.group_by_key().windowed_by(session("30m", grace="10s")).count()
     """
     return SessionWindows(parse_duration_ms("gap", gap), parse_duration_ms("grace", grace))

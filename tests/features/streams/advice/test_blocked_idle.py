@@ -15,7 +15,7 @@ async def test_a_warning_comes_if_only_failed_records_keep_the_time_from_moving(
     app: RedBroker, caplog: pytest.LogCaptureFixture, values: list[int], pause_s: int, is_blocked: bool
 ) -> None:
     shares = app.stream("sales", partitions=1, on_failure="skip").map(lambda value: 1 // value)
-    shares.group_by_key().windowed_by(tumbling("1m"), idle="30s").final().count().to("totals")
+    shares.group_by_key().windowed_by(tumbling("1m", grace="0s"), idle="30s").final().count().to("totals")
     async with app.test() as t:
         for value in 1, *values:
             await t.send("sales", value, key="k")

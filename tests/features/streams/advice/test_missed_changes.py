@@ -89,7 +89,9 @@ async def test_a_result_of_process_that_is_ahead_of_a_change_warns(
 
 async def test_a_record_before_a_final_result_warns(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
     rows = app.stream("rows", partitions=1)
-    unmatched = rows.join(rows.filter(lambda value: False), lambda value, _: value, how="left", within="20ms")
+    unmatched = rows.join(
+        rows.filter(lambda value: False), lambda value, _: value, how="left", within="20ms", grace="0s"
+    )
     steps = [("rows", "a", 1, 0), ("in", "a", 1, 10), ("in", "a", 1, 100)]
     assert await join(app, app.stream("in", partitions=1), unmatched.to_table(), steps) == [None, 1]
     assert "as a stream, with before=" in caplog.text
@@ -103,7 +105,7 @@ async def test_a_record_of_a_closed_window_warns(
         return app.stream(topic, partitions=1).group_by_key().windowed_by(**options).count()
 
     stream = count("in", windows=tumbling("1s", grace="1h")).to_stream()
-    table = count("rows", windows=tumbling("1s"), retention=retention)
+    table = count("rows", windows=tumbling("1s", grace="0s"), retention=retention)
     steps = [("rows", "a", 1, 0), ("rows", "b", 1, 5_000), ("in", "a", 1, 10)]
     assert await join(app, stream, table, steps) == [1 if retention else None]
     assert ("its window has closed" in caplog.text) == (retention is None)

@@ -31,10 +31,10 @@ async def test_what_gets_a_name_keeps_its_state_also_for_queries(valkey: Server)
         app = shop(valkey)
         cards = app.global_table("cards", partitions=1, store=names[0])
         paid = app.stream("orders", partitions=1).join(
-            app.stream("payments", partitions=1), max, within="1m", name=names[1]
+            app.stream("payments", partitions=1), max, within="1m", grace="0s", name=names[1]
         )
         groups = paid.join(cards, lambda cents, card: card).group_by(lambda card: card, name=names[2])
-        groups.windowed_by(tumbling("1m")).count(store=names[3])
+        groups.windowed_by(tumbling("1m", grace="0s")).count(store=names[3])
         return app
 
     async with version(None, None, None, None) as app:

@@ -116,7 +116,7 @@ async def test_a_newer_sender_leaves_the_deployment_to_the_streams(
 def build_windows(url: str, size: str | None) -> RedBroker:
     app = RedBroker(url, application_id="shop")
     clicks = app.stream("clicks", partitions=1).group_by_key()
-    (clicks if size is None else clicks.windowed_by(tumbling(size))).count(store="visits")
+    (clicks if size is None else clicks.windowed_by(tumbling(size, grace="0s"))).count(store="visits")
     return app
 
 

@@ -55,11 +55,16 @@ def nothing(value: Any, ctx: Any) -> None:
 
 OPERATIONS: list[tuple[str, Any]] = [
     ("name", lambda stream, **name: stream.filter(bool, **name)),
-    ("name", lambda stream, **name: stream.join(stream, max, within=timedelta(1), **name)),
+    ("name", lambda stream, **name: stream.join(stream, max, within=timedelta(1), grace="0s", **name)),
     ("store", lambda stream, **name: stream.process(nothing, **name)),
     ("store", lambda stream, **name: stream.to_table(**name)),
     ("store", lambda stream, **name: stream.group_by_key().count(**name)),
-    ("store", lambda stream, **name: stream.group_by_key().windowed_by(tumbling(timedelta(1))).final().count(**name)),
+    (
+        "store",
+        lambda stream, **name: (
+            stream.group_by_key().windowed_by(tumbling(timedelta(1), grace="0s")).final().count(**name)
+        ),
+    ),
     ("store", lambda stream, **name: stream.to_table().join(stream.to_table(), max, **name)),
 ]
 

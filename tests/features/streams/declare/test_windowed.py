@@ -46,7 +46,7 @@ async def test_late_records_are_counted_and_sent_to_a_topic() -> None:
         assert [task.counts.total["counts", event] for event in ("late", "skipped")] == [1, 1]
 
 
-@pytest.mark.parametrize("windows", [WINDOWS, session(TEN), sliding(TEN)])
+@pytest.mark.parametrize("windows", [WINDOWS, session(TEN, grace="0s"), sliding(TEN, grace="0s")])
 async def test_the_last_window_closes_by_the_clock(windows: Windows) -> None:
     app = counts_per_window(windows=windows, idle=timedelta(seconds=5))
     async with app.test() as t:
@@ -68,7 +68,7 @@ async def test_windows_of_a_key_are_in_one_partition() -> None:
 @pytest.mark.parametrize(("size", "advance"), [(5, FIVE), (TEN, timedelta()), (FIVE, TEN)])
 def test_wrong_windows_are_rejected(size: Any, advance: timedelta) -> None:
     with pytest.raises(KafkaError, match=r"no unit|the minimum is|longer than size"):
-        hopping(size, advance)
+        hopping(size, advance, grace="0s")
 
 
 async def process(app: RedBroker, records: list[tuple[str, int]]) -> None:
@@ -83,8 +83,8 @@ async def process(app: RedBroker, records: list[tuple[str, int]]) -> None:
     ("windows", "sorted_max", "name", "count"),
     [
         (WINDOWS, 10, b"0/10", 200),
-        (session(FIVE), 0, b"1/3", 200),
-        *in_long((WINDOWS, 1_000, b"0/10", 200), (sliding(FIVE), 0, b"0/5", 600)),
+        (session(FIVE, grace="0s"), 0, b"1/3", 200),
+        *in_long((WINDOWS, 1_000, b"0/10", 200), (sliding(FIVE, grace="0s"), 0, b"0/5", 600)),
     ],
 )
 async def test_windows_close_in_parts_after_take_overs(
@@ -110,8 +110,8 @@ async def test_windows_over_final_results_are_complete(monkeypatch: pytest.Monke
     """The larger windows wait until the smaller ones are closed, also if these close in parts."""
     monkeypatch.setattr(time_windows, "RESULTS_MAX", 2)
     app = RedBroker(application_id="test")
-    small = app.stream("in", partitions=1).group_by_key().windowed_by(hopping(TEN, FIVE)).final().count()
-    large = tumbling(2 * TEN)
+    small = app.stream("in", partitions=1).group_by_key().windowed_by(hopping(TEN, FIVE, grace="0s")).final().count()
+    large = tumbling(2 * TEN, grace="0s")
     small.group_by_key().windowed_by(large).final().count().to("same-task")
     app.topic("out", key=WindowedKey, value=int)
     small.group_by(lambda key, count: "all").windowed_by(large).final().reduce(lambda one, two: one + two).to("out")

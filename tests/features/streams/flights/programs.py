@@ -113,7 +113,7 @@ def range_of_delays(sources: Sources) -> Table:
 
 @program("flights", f"SELECT origin, {HOUR}, {HOUR} + :hour, count(*) FROM flights GROUP BY 1, 2")
 def count_per_hour(sources: Sources) -> Table:
-    return sources.flights().group_by(get_origin).windowed_by(tumbling("1h")).count()
+    return sources.flights().group_by(get_origin).windowed_by(tumbling("1h", grace="0s")).count()
 
 
 @program(
@@ -123,7 +123,7 @@ def count_per_hour(sources: Sources) -> Table:
         WHERE stop <= {LAST_FLIGHT} GROUP BY origin, start HAVING count(delay)""",
 )
 def moving_average(sources: Sources) -> Stream:
-    return sources.flights().group_by(get_origin).windowed_by(hopping("3h", "1h")).final().mean(get_delay)
+    return sources.flights().group_by(get_origin).windowed_by(hopping("3h", "1h", grace="0s")).final().mean(get_delay)
 
 
 @program(
@@ -136,7 +136,7 @@ def moving_average(sources: Sources) -> Stream:
         SELECT 'all', start, stop, rank, dest, n FROM ranks WHERE rank <= 3 AND stop <= {LAST_FLIGHT}""",
 )
 def top_destinations(sources: Sources) -> Stream:
-    days = tumbling("day", tz=TIME_ZONE)
+    days = tumbling("day", tz=TIME_ZONE, grace="0s")
     counts = sources.flights().group_by(lambda flight: flight["dest"]).windowed_by(days).final().count()
     return counts.top(3).flat_map(lambda pairs: [[rank, *pair] for rank, pair in enumerate(pairs, start=1)])
 
@@ -147,8 +147,8 @@ def top_destinations(sources: Sources) -> Stream:
         SELECT 'all', start, start + :hour, max(n) FROM counts WHERE start + :hour <= {LAST_FLIGHT} GROUP BY start""",
 )
 def busiest_airport(sources: Sources) -> Stream:
-    counts = sources.flights().group_by(get_origin).windowed_by(tumbling("1h")).final().count()
-    return counts.group_by(lambda count: "all").windowed_by(tumbling("1h")).final().reduce(max)
+    counts = sources.flights().group_by(get_origin).windowed_by(tumbling("1h", grace="0s")).final().count()
+    return counts.group_by(lambda count: "all").windowed_by(tumbling("1h", grace="0s")).final().reduce(max)
 
 
 def query_sessions(topic: str, *, gap_hours: int) -> str:
@@ -165,12 +165,12 @@ def query_sessions(topic: str, *, gap_hours: int) -> str:
 
 @program("flights", query_sessions("flights", gap_hours=8))
 def aircraft_sessions(sources: Sources) -> Stream:
-    return sources.flights().group_by_key().windowed_by(session("8h")).final().count()
+    return sources.flights().group_by_key().windowed_by(session("8h", grace="0s")).final().count()
 
 
 @program("takeoffs", query_sessions("takeoffs", gap_hours=1))
 def airport_sessions(sources: Sources) -> Stream:
-    return sources.takeoffs().group_by_key().windowed_by(session("1h")).final().count()
+    return sources.takeoffs().group_by_key().windowed_by(session("1h", grace="0s")).final().count()
 
 
 MOVEMENTS = f"""WITH movements AS (SELECT ms, round FROM flights UNION ALL SELECT ms, round FROM landings),
@@ -188,7 +188,7 @@ MOVEMENTS = f"""WITH movements AS (SELECT ms, round FROM flights UNION ALL SELEC
 )
 def movements_per_hour(sources: Sources) -> Table:
     movements = sources.flights().merge(sources.landings())
-    return movements.group_by(lambda movement: "all").windowed_by(tumbling("1h")).count()
+    return movements.group_by(lambda movement: "all").windowed_by(tumbling("1h", grace="0s")).count()
 
 
 # --- joins with reference data ---------------------------------------------------------------------------------------
@@ -219,7 +219,7 @@ def left_join(sources: Sources) -> Stream:
 )
 def seats_per_hour(sources: Sources) -> Table:
     joined = sources.flights().join(sources.planes(), lambda flight, plane: {**flight, **plane})
-    hours = joined.group_by(get_origin).windowed_by(tumbling("1h"))
+    hours = joined.group_by(get_origin).windowed_by(tumbling("1h", grace="0s"))
     return hours.aggregate(lambda: 0, lambda flight, seats: seats + flight["seats"])
 
 

@@ -124,7 +124,9 @@ def windows_skip_none(app: RedBroker, is_fixed: bool) -> list[Step]:
     stream = app.stream("in")
     if is_fixed:
         stream = stream.map(lambda value: value or 0)
-    stream.group_by_key().windowed_by(tumbling("1m")).aggregate(int, lambda v, total: total + v).to_stream().to("out")
+    stream.group_by_key().windowed_by(tumbling("1m", grace="0s")).aggregate(
+        int, lambda v, total: total + v
+    ).to_stream().to("out")
     return [*WITH_TOMBSTONE]
 
 
@@ -134,7 +136,7 @@ def windows_pass_none(app: RedBroker, is_fixed: bool) -> list[Step]:
         return total + 1
 
     count.__annotations__ = {"value": int | None} if is_fixed else {}
-    app.stream("in").group_by_key().windowed_by(tumbling("1m")).aggregate(int, count).to_stream().to("out")
+    app.stream("in").group_by_key().windowed_by(tumbling("1m", grace="0s")).aggregate(int, count).to_stream().to("out")
     return [*WITH_TOMBSTONE]
 
 
@@ -222,13 +224,15 @@ def joins_keys_of_other_partitioner(app: RedBroker, is_fixed: bool) -> list[Step
 @follows(times.UNLIKELY_TIME, [1, 1], notices=CHANGED)
 def returns_seconds(app: RedBroker, is_fixed: bool) -> list[Step]:
     timestamp = (lambda seconds: seconds * 1_000) if is_fixed else (lambda seconds: seconds)
-    app.stream("in", timestamp=timestamp).group_by_key().windowed_by(tumbling("1m")).count().to_stream().to("out")
+    app.stream("in", timestamp=timestamp).group_by_key().windowed_by(tumbling("1m", grace="0s")).count().to_stream().to(
+        "out"
+    )
     return [Send("in", "a", lambda time_ms: time_ms // 1_000, second) for second in (0, 60)]
 
 
 @follows(times.LATE_RECORDS, [1, 1, 2])
 def is_late_for_window(app: RedBroker, is_fixed: bool) -> list[Step]:
-    windows = tumbling("1m", grace="5m") if is_fixed else tumbling("1m")
+    windows = tumbling("1m", grace="5m") if is_fixed else tumbling("1m", grace="0s")
     app.stream("in").group_by_key().windowed_by(windows).count().to_stream().to("out")
     return [Send("in", "a", 1, second) for second in (0, 120, 1)]
 
@@ -243,21 +247,21 @@ def is_late_for_join(app: RedBroker, is_fixed: bool) -> list[Step]:
 
 @follows(times.LATE_RECORDS, [2])
 def is_late_after_idle(app: RedBroker, is_fixed: bool) -> list[Step]:
-    windows = app.stream("in").group_by_key().windowed_by(tumbling("1m"), idle="10m" if is_fixed else "30s")
+    windows = app.stream("in").group_by_key().windowed_by(tumbling("1m", grace="0s"), idle="10m" if is_fixed else "30s")
     windows.final().count().to("out")
     return [Send("in", "a", 1), Wait(200), Send("in", "a", 1, 1), Wait(1_000)]
 
 
 @follows(times.BESIDE_CLOSED_SESSION, [1, 3])
 def is_late_for_session(app: RedBroker, is_fixed: bool) -> list[Step]:
-    windows = session("1m", grace="5m") if is_fixed else session("1m")
+    windows = session("1m", grace="5m") if is_fixed else session("1m", grace="0s")
     app.stream("in").group_by_key().windowed_by(windows).final().count().to("out")
     return [*(Send("in", "a", 1, second) for second in (0, 100, 50)), Send("in", "end", 1, 1_000)]
 
 
 @follows(times.TIME_AHEAD, [1], settings={"timestamp_after_max_ms": 2 * 3_600_000})
 def is_ahead_of_clock(app: RedBroker, is_fixed: bool) -> list[Step]:
-    app.stream("in").group_by_key().windowed_by(tumbling("1m")).count().to_stream().to("out")
+    app.stream("in").group_by_key().windowed_by(tumbling("1m", grace="0s")).count().to_stream().to("out")
     return [Send("in", "a", 1, 3_600 + 1_800)]
 
 
@@ -273,7 +277,7 @@ def deletes_without_time(app: RedBroker, is_fixed: bool) -> list[Step]:
 def deletes_without_time_before_windows(app: RedBroker, is_fixed: bool) -> list[Step]:
     rows = app.table("rows", timestamp=None if is_fixed else lambda row: row["ms"])
     joined = app.stream("in").join(rows, lambda value, row: value)
-    joined.group_by_key().windowed_by(tumbling("1h")).count().to("out")
+    joined.group_by_key().windowed_by(tumbling("1h", grace="0s")).count().to("out")
     row = Send("rows", "a", lambda time_ms: {"ms": time_ms})
     return [row, Send("in", "a", 1, 1), Send("rows", "a", None, 2), Send("in", "a", 1, 3)]
 
@@ -281,7 +285,7 @@ def deletes_without_time_before_windows(app: RedBroker, is_fixed: bool) -> list[
 @follows(blocked_idle.ONLY_FAILING_RECORDS, [9])
 def gets_only_failing_records(app: RedBroker, is_fixed: bool) -> list[Step]:
     shares = app.stream("in", on_failure="skip").map(lambda value: 1 // value)
-    shares.group_by_key().windowed_by(tumbling("1h"), idle="30s").final().count().to("out")
+    shares.group_by_key().windowed_by(tumbling("1h", grace="0s"), idle="30s").final().count().to("out")
     steps: list[Step] = [Send("in", "a", 1)]
     for second in range(8):
         steps += [Wait(10), Send("in", "a", int(is_fixed), second)]
@@ -333,7 +337,7 @@ def misses_aggregated_record(app: RedBroker, is_fixed: bool) -> list[Step]:
 @follows(missed_changes.MISSED_DELAYED_RESULT, [[1, 5]], notices=[notices.NEW_STORE, notices.UNUSED_STORE])
 def misses_delayed_result(app: RedBroker, is_fixed: bool) -> list[Step]:
     rows = app.stream("rows")
-    lonely = rows.join(rows.filter(lambda value: False), lambda value, _: value, how="left", within="20s")
+    lonely = rows.join(rows.filter(lambda value: False), lambda value, _: value, how="left", within="20s", grace="0s")
     if is_fixed:
         app.stream("in").join(lonely, pair, before="1m", after="0s", grace="1m", name="pairs").to("out")
     else:
@@ -352,7 +356,12 @@ def misses_held_result(app: RedBroker, is_fixed: bool) -> list[Step]:
 @follows(missed_changes.WINDOW_NOT_KEPT, [[1, 1]])
 def misses_closed_window(app: RedBroker, is_fixed: bool) -> list[Step]:
     counts = app.stream("in").group_by_key().windowed_by(tumbling("1s", grace="1h")).count()
-    rows = app.stream("rows").group_by_key().windowed_by(tumbling("1s"), retention="1h" if is_fixed else None).count()
+    rows = (
+        app.stream("rows")
+        .group_by_key()
+        .windowed_by(tumbling("1s", grace="0s"), retention="1h" if is_fixed else None)
+        .count()
+    )
     counts.to_stream().join(rows, pair).to("out")
     return [Send("rows", "a", 1), Send("rows", "b", 1, 5), Send("in", "a", 1, 0.01)]
 

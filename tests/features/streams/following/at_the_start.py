@@ -16,7 +16,7 @@ REPLACED = [notices.NEW_STORE, notices.UNUSED_STORE, notices.UNUSED_NAMESAKE, no
 
 
 def count_per_minute(stream: Any) -> Any:
-    return stream.group_by_key().windowed_by(tumbling("1m")).final().count()
+    return stream.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().count()
 
 
 # --- topics ------------------------------------------------------------------------------------------------------
@@ -104,7 +104,7 @@ def reads_own_topic(app: RedBroker, is_fixed: bool) -> list[Step]:
 
 @follows(shape_warnings.ORDER_IS_LOST, [[1, None]], notices=REPLACED)
 def stores_results_of_left_join(app: RedBroker, is_fixed: bool) -> list[Step]:
-    pairs = app.stream("in").join(app.stream("other"), pair, how="left", within="10s")
+    pairs = app.stream("in").join(app.stream("other"), pair, how="left", within="10s", grace="0s")
     table = pairs.group_by_key().reduce(max) if is_fixed else pairs.to_table()
     table.to_stream().filter(lambda key, value: key == "fixed").to("out")
     return [Send("in", "fixed" if is_fixed else "a", 1), Send("in", "end", 2, 100)]
@@ -121,10 +121,10 @@ def looks_up_final_results(app: RedBroker, is_fixed: bool) -> list[Step]:
 
 @follows(join_shapes.DELAYED_RECORDS_MEET_WINDOWS, [[2, 7]], notices=REPLACED)
 def looks_up_windows_with_final_results(app: RedBroker, is_fixed: bool) -> list[Step]:
-    windows = app.stream("in").group_by_key().windowed_by(tumbling("1m"))
+    windows = app.stream("in").group_by_key().windowed_by(tumbling("1m", grace="0s"))
     counts = windows.final().count()
     if is_fixed:
-        joined = counts.join(windows.final().reduce(max), pair, within="1m")
+        joined = counts.join(windows.final().reduce(max), pair, within="1m", grace="0s")
     else:
         joined = counts.join(windows.reduce(max), pair)
     joined.filter(lambda window, value: window.key == "a").to("out")
@@ -155,7 +155,7 @@ def arrives_twice(app: RedBroker, is_fixed: bool) -> list[Step]:
 
 @follows(join_shapes.ROWS_OUTLIVE_WINDOWS, [[1, 1]], notices=REPLACED)
 def joins_windows_with_rows(app: RedBroker, is_fixed: bool) -> list[Step]:
-    windows = app.stream("in").group_by_key().windowed_by(tumbling("1m")).count()
+    windows = app.stream("in").group_by_key().windowed_by(tumbling("1m", grace="0s")).count()
     rows = app.stream("rows").group_by_key().windowed_by(tumbling("1m", grace="1h")).count().to_stream().to_table()
     (windows.to_stream().to_table() if is_fixed else windows).join(rows, pair).to_stream().to("out")
     return [Send("in", "a", 1), Send("in", "end", 1, 300), Send("rows", "a", 1, 1)]
@@ -250,7 +250,7 @@ def reads_topic_twice(app: RedBroker, is_fixed: bool) -> list[Step]:
 
 def count_visits(app: RedBroker, *, has_windows: bool = False) -> None:
     visits = app.stream("in").group_by_key()
-    (visits.windowed_by(tumbling("1m")) if has_windows else visits).count(store="visits")
+    (visits.windowed_by(tumbling("1m", grace="0s")) if has_windows else visits).count(store="visits")
 
 
 @follows(starts.SENDER_OUTDATED, [])

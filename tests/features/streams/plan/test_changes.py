@@ -80,7 +80,8 @@ class Deployed:
 
 
 def join(left: str = "a", right: str = "b", value: Any = Any, **options: Any) -> Build:
-    return lambda app: app.stream(left, value=value).join(app.stream(right), max, **{"within": "10m", **options})
+    options = {"within": "10m", "grace": "0s", **options}
+    return lambda app: app.stream(left, value=value).join(app.stream(right), max, **options)
 
 
 def tables(left: str = "a", right: str = "b", **options: Any) -> Build:
@@ -100,7 +101,7 @@ def windows(grace: str = "0s", *, final: bool = False, again: bool = False, time
         grouped = app.stream("a", timestamp=time).group_by(len).windowed_by(tumbling("1m", grace=grace), **options)
         counts: Any = (grouped.final() if final else grouped).count()
         if again:
-            counts.group_by(len).windowed_by(session("1h")).count()
+            counts.group_by(len).windowed_by(session("1h", grace="0s")).count()
 
     return build
 

@@ -156,15 +156,17 @@ def test_what_a_later_version_has_described_stays() -> None:
 
 
 def counts_of_minutes(app: RedBroker) -> None:
-    app.stream("orders", partitions=1).group_by_key().windowed_by(tumbling("1m")).count(store="counts")
+    app.stream("orders", partitions=1).group_by_key().windowed_by(tumbling("1m", grace="0s")).count(store="counts")
 
 
 def counts_of_hours(app: RedBroker) -> None:
-    app.stream("orders", partitions=1).group_by_key().windowed_by(tumbling("1h")).count(store="counts")
+    app.stream("orders", partitions=1).group_by_key().windowed_by(tumbling("1h", grace="0s")).count(store="counts")
 
 
 def counts_by_number(app: RedBroker) -> None:
-    app.stream("orders", key=int, partitions=1).group_by_key().windowed_by(tumbling("1m")).count(store="counts")
+    app.stream("orders", key=int, partitions=1).group_by_key().windowed_by(tumbling("1m", grace="0s")).count(
+        store="counts"
+    )
 
 
 @pytest.mark.virtual_time

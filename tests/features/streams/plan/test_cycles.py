@@ -370,7 +370,9 @@ async def test_a_copy_comes_back_unless_its_table_went_on_without_it(valkey: Ser
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("windows", [tumbling("10s"), sliding("10s"), session("10s")], ids=repr)
+@pytest.mark.parametrize(
+    "windows", [tumbling("10s", grace="0s"), sliding("10s", grace="0s"), session("10s", grace="0s")], ids=repr
+)
 @pytest.mark.parametrize("is_by_foreign_key", [False, True])
 async def test_the_copy_of_a_windowed_table_does_not_grow(
     valkey: Server, windows: Any, is_by_foreign_key: bool

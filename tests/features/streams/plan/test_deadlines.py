@@ -22,7 +22,7 @@ def add(first: int, second: int | None) -> int:
 
 def count_minutes(app: RedBroker) -> Any:
     sales = app.stream("sales", partitions=2)
-    return sales.group_by_key().windowed_by(tumbling("1m")).final().reduce(add)
+    return sales.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().reduce(add)
 
 
 async def sell(t: Any, dice: Random, lag_ms: int) -> list[int]:
@@ -46,7 +46,7 @@ async def test_the_grace_behind_a_new_key_covers_a_producer_that_is_behind(app: 
     grace = f"{lag_ms + dice.randrange(MINUTE_MS)}ms"
     all_windows = [
         (tumbling("1m", grace=grace), 1),
-        (tumbling("1h"), 1),  # without grace, but it ends long after these records
+        (tumbling("1h", grace="0s"), 1),  # without grace, but it ends long after these records
         (hopping("2m", "1m", grace=grace), 2),
         (session("10m", grace=grace), 1),
     ]
@@ -183,7 +183,9 @@ async def test_the_timer_of_a_producer_that_is_behind_is_counted(
     assert len(list_order_warnings(caplog)) == 1
 
 
-@pytest.mark.parametrize("windows", [tumbling("1m"), hopping("2m", "1m"), session("10s")], ids=repr)
+@pytest.mark.parametrize(
+    "windows", [tumbling("1m", grace="0s"), hopping("2m", "1m", grace="0s"), session("10s", grace="0s")], ids=repr
+)
 async def test_results_of_one_partition_are_not_out_of_order(app: RedBroker, windows: Any) -> None:
     counts = app.stream("sales", partitions=2).group_by_key().windowed_by(windows).final().count()
     counts.group_by(lambda count: "all").process(add_to_state)

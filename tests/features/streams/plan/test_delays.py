@@ -236,15 +236,21 @@ def test_state_that_gets_records_out_of_order_has_a_warning(
 ) -> None:
     app = RedBroker(application_id="app")
     one, other = (app.stream(topic) for topic in "ab")
-    final = one.group_by_key().windowed_by(tumbling("1s")).final().count().select_key(lambda window, _: window.key)
+    final = (
+        one.group_by_key()
+        .windowed_by(tumbling("1s", grace="0s"))
+        .final()
+        .count()
+        .select_key(lambda window, _: window.key)
+    )
     merged = final.merge(other)
     streams = {
         "direct": one.merge(other),
         "final": final,
-        "inner": one.join(other, combine, within="1s"),
+        "inner": one.join(other, combine, within="1s", grace="0s"),
         "merged": merged,
-        "left": one.join(other, combine, within="1s", how="left"),
-        "sorted": merged.group_by_key().windowed_by(session("1s")).final().count(),
+        "left": one.join(other, combine, within="1s", grace="0s", how="left"),
+        "sorted": merged.group_by_key().windowed_by(session("1s", grace="0s")).final().count(),
     }
     use(streams[shape])
     assert [str(warning).split()[0] for warning in list_order_warnings(find_plan(app.topology))] == (
@@ -256,7 +262,7 @@ def test_a_copy_or_store_of_a_table_has_no_warning_about_order() -> None:
     """The copy of a table, and the store of a join, get the changes of each key in the order of that table."""
     app = RedBroker(application_id="app")
     one, other = (app.stream(topic) for topic in "ab")
-    counts = one.join(other, combine, within="1s", how="left").group_by_key().count()
+    counts = one.join(other, combine, within="1s", grace="0s", how="left").group_by_key().count()
     joined = counts.join(app.table("c"), combine, on=str, store="joined")
     joined.to_stream().to_table(store="state")
     assert any(node.original for node in find_plan(app.topology).nodes)

@@ -167,7 +167,7 @@ async def test_windows_count_each_expiry_at_its_time(is_regrouped: bool) -> None
     app = RedBroker(application_id="test")
     expiries = read(app, "left", partitions=1).to_stream().filter(lambda value: value is None).map(lambda value: 1)
     groups = expiries.group_by(lambda value: "all") if is_regrouped else expiries.group_by_key()
-    groups.windowed_by(tumbling("10s")).final().count().to("out")
+    groups.windowed_by(tumbling("10s", grace="0s")).final().count().to("out")
     async with app.test() as t:
         async with t.backlog():
             await send_all(t, [Sent("left", "a", 1, START_MS), Sent("left", "b", 1, START_MS + 20_000)])

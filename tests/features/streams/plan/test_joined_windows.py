@@ -50,7 +50,7 @@ JOINS: dict[str, Callable[[Any, Any], Any]] = {
 @pytest.mark.parametrize("is_copied", [False, True])
 @pytest.mark.parametrize("join", JOINS)
 def test_a_join_of_windows_with_other_rows_has_a_warning(app: RedBroker, join: str, is_copied: bool) -> None:
-    windows = count_windows(app, "a", tumbling("1s"))
+    windows = count_windows(app, "a", tumbling("1s", grace="0s"))
     JOINS[join](windows.to_stream().to_table() if is_copied else windows, app.table("b"))
     warnings = list_window_join_warnings(app.topology.nodes)
     assert ["a-counts" in str(warning) for warning in warnings] == ([] if is_copied else [True])

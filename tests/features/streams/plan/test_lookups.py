@@ -50,7 +50,7 @@ class StreamShape(NamedTuple):
 
 
 def build_final_counts(app: RedBroker, stream: Stream) -> Stream:
-    counts = stream.group_by_key().windowed_by(tumbling(f"{WAIT_MS}ms")).final().count()
+    counts = stream.group_by_key().windowed_by(tumbling(f"{WAIT_MS}ms", grace="0s")).final().count()
     return counts.select_key(lambda window, count: window.key)
 
 
@@ -61,7 +61,7 @@ def expect_final_counts(rows: list[Row]) -> list[Row]:
 
 def build_unmatched(app: RedBroker, stream: Stream) -> Stream:
     nothing = stream.filter(lambda value: False)
-    return stream.join(nothing, lambda value, partner: value, how="left", within=f"{WAIT_MS}ms")
+    return stream.join(nothing, lambda value, partner: value, how="left", within=f"{WAIT_MS}ms", grace="0s")
 
 
 def build_timers(app: RedBroker, stream: Stream) -> Stream:
@@ -224,12 +224,12 @@ async def test_a_delayed_table_has_each_row_from_when_it_comes(
 async def test_final_results_that_look_up_windows_have_a_warning_whose_fix_works(
     app: RedBroker, is_final: bool, is_backlog: bool
 ) -> None:
-    windows = read_input(app).group_by_key().windowed_by(tumbling(f"{WAIT_MS}ms"))
+    windows = read_input(app).group_by_key().windowed_by(tumbling(f"{WAIT_MS}ms", grace="0s"))
     counts = windows.final().count()
     if is_final:
-        counts.join(windows.final().reduce(max), lambda count, largest: [count, largest], within=f"{WAIT_MS}ms").to(
-            "out"
-        )
+        counts.join(
+            windows.final().reduce(max), lambda count, largest: [count, largest], within=f"{WAIT_MS}ms", grace="0s"
+        ).to("out")
         events: list[Event] = [("in", "a", 7, START_MS), ("in", "a", 5, START_MS + 1)]
         assert await run(app, events, is_backlog=is_backlog) == [[2, 7]]
     else:
@@ -265,14 +265,14 @@ async def test_a_table_of_records_without_a_partner_has_a_warning(
     app: RedBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     orders = app.stream("orders")
-    pairs = orders.join(app.stream("payments"), describe, how="left", within="3s")
+    pairs = orders.join(app.stream("payments"), describe, how="left", within="3s", grace="0s")
     orders.join(pairs.group_by_key().count(), describe, name="seen")
     async with app.test():
         assert caplog.text.count("The table of seen is made of results that come after their time") == 1
 
 
 async def test_a_table_of_open_windows_has_no_warning(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
-    counts = app.stream("rows").group_by_key().windowed_by(hopping("1m", "10s")).count()
+    counts = app.stream("rows").group_by_key().windowed_by(hopping("1m", "10s", grace="0s")).count()
     app.stream("in", key=WindowedKey).join(counts, describe)
     async with app.test():
         assert "come after their time" not in caplog.text

@@ -32,12 +32,12 @@ def add(first: int, second: int | None) -> int:
 
 
 def add_up_minutes(results: Any, **options: Any) -> None:
-    minutes = results.group_by(lambda value: "all").windowed_by(tumbling("1m"), **options)
+    minutes = results.group_by(lambda value: "all").windowed_by(tumbling("1m", grace="0s"), **options)
     minutes.final().reduce(add).to("totals")
 
 
 def count_minutes(stream: Any) -> Any:
-    return stream.group_by_key().windowed_by(tumbling("1m")).final().count()
+    return stream.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().count()
 
 
 def count_late(app: RedBroker) -> int:
@@ -61,7 +61,7 @@ async def write(url: str, rows: list[Row]) -> None:
     [
         (lambda sales: sales.group_by_key().count(), False, False),
         (count_minutes, True, False),
-        (lambda sales: sales.join(sales.filter(bool), add, within="1m"), True, False),
+        (lambda sales: sales.join(sales.filter(bool), add, within="1m", grace="0s"), True, False),
         (lambda sales: sales.to_table(), True, True),
         (lambda sales: sales.group_by_key().count(ttl="1m"), True, True),
         (lambda sales: sales.repartition().process(lambda value, ctx: None), True, True),
@@ -130,7 +130,7 @@ def forward_later(sales: Any) -> Any:
 SHAPES: dict[str, Callable[[Any, Any], Any]] = {
     "windows": lambda sales, other: count_minutes(sales),
     "timers": lambda sales, other: forward_later(sales),
-    "left join": lambda sales, other: sales.join(other, add, within="10s", how="left"),
+    "left join": lambda sales, other: sales.join(other, add, within="10s", grace="0s", how="left"),
     "chain": lambda sales, other: count_minutes(count_minutes(sales).select_key(lambda key, count: key.key)),
     "two topics on": lambda sales, other: count_minutes(sales).repartition(),
 }
@@ -163,7 +163,7 @@ async def test_a_quiet_topic_follows_the_one_that_its_results_meet(app: RedBroke
     counts = count_minutes(app.stream("sales", partitions=1)).select_key(lambda count: "all").repartition()
     other = app.stream("other", partitions=1)
     both = counts.merge(other.repartition() if has_own_tasks else other)
-    both.group_by_key().windowed_by(tumbling("10s")).final().reduce(add).to("totals")
+    both.group_by_key().windowed_by(tumbling("10s", grace="0s")).final().reduce(add).to("totals")
     async with app.test() as t:
         await t.send("sales", 1, key="k3")
         for _ in range(20):
@@ -185,8 +185,8 @@ async def test_idle_makes_the_results_due_for_which_it_waits(app: RedBroker) -> 
 
 async def test_a_quiet_join_without_waiting_records_does_not_follow_step_by_step(app: RedBroker) -> None:
     sales = app.stream("sales", partitions=2)
-    pairs = sales.join(sales, add, how="left", within="1s")
-    pairs.group_by(lambda total: "all").windowed_by(tumbling("1m")).final().count().to("totals")
+    pairs = sales.join(sales, add, how="left", within="1s", grace="0s")
+    pairs.group_by(lambda total: "all").windowed_by(tumbling("1m", grace="0s")).final().count().to("totals")
     async with app.test() as t:
         start_ms = t.clock.now_ms() - 3_600_000
         await t.send("sales", 1, key="k2", timestamp_ms=start_ms)
@@ -223,7 +223,7 @@ async def test_a_slow_sender_changes_no_live_result(needs_order: bool) -> None:
         if needs_order:
             sales.process(lambda value, ctx: ctx.forward(value)).to("totals")
         else:
-            sales.windowed_by(tumbling("100ms")).count().to_stream().to("totals")
+            sales.windowed_by(tumbling("100ms", grace="0s")).count().to_stream().to("totals")
         async with app:
             await until_settled(app)
             for number in range(20):
@@ -249,7 +249,7 @@ async def test_a_slow_sender_changes_no_live_result(needs_order: bool) -> None:
 async def test_a_late_record_gets_the_fix_that_fits(
     app: RedBroker, caplog: pytest.LogCaptureFixture, ahead_s: int, idle_s: int, fix: str
 ) -> None:
-    app.stream("sales", partitions=1).group_by_key().windowed_by(tumbling("1m"), idle="1m").final().count()
+    app.stream("sales", partitions=1).group_by_key().windowed_by(tumbling("1m", grace="0s"), idle="1m").final().count()
     async with app.test() as t:
         start_ms = t.clock.now_ms()
         await t.send("sales", 1, key="k", timestamp_ms=start_ms + ahead_s * 1_000)

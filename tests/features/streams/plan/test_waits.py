@@ -8,7 +8,7 @@ from redbroker import RedBroker, tumbling
 from redbroker.features.streams.plan.steps import make_plan
 from redbroker.features.streams.plan.waits import Waits, find_waits
 
-MINUTE = tumbling("1m")
+MINUTE = tumbling("1m", grace="0s")
 
 
 def get_waits(app: RedBroker, *, strict_order: bool = False) -> Waits:
@@ -30,11 +30,13 @@ SHAPES = {
     "running": (lambda sales, others: regroup(sales).windowed_by(MINUTE).count(), 900, "none"),
     "final": (lambda sales, others: regroup(sales).windowed_by(MINUTE).final().count(), 10, "none"),
     "idle": (lambda sales, others: regroup(sales).windowed_by(MINUTE, idle="1h").final().count(), 3_600, "none"),
-    "join": (lambda sales, others: sales.join(others, ignore, within="1m"), 10, "none"),
+    "join": (lambda sales, others: sales.join(others, ignore, within="1m", grace="0s"), 10, "none"),
     "timers": (lambda sales, others: regroup(sales).process(ignore, on_timer=ignore), 10, "old"),
     "after a longer idle": (
         lambda sales, others: (
-            regroup(sales.join(others, ignore, within="1m", idle="2m")).windowed_by(MINUTE, idle="1s").count()
+            regroup(sales.join(others, ignore, within="1m", grace="0s", idle="2m"))
+            .windowed_by(MINUTE, idle="1s")
+            .count()
         ),
         120,
         "none",

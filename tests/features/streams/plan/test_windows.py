@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from redbroker import KafkaError, RedBroker, WindowedKey, tumbling
+from redbroker import KafkaError, RedBroker, WindowedKey, hopping, session, sliding, tumbling
 from tests.support.streams import send_together
 
 pytestmark = pytest.mark.slow
@@ -33,7 +33,7 @@ def ms(year: int, month: int, day: int, hour: int = 0, *, tz: str = "Europe/Berl
     ],
 )
 def test_each_time_is_in_one_window(period: Any, tz: str) -> None:
-    windows = tumbling(period, tz=tz)
+    windows = tumbling(period, tz=tz, grace="0s")
     zone = ZoneInfo(tz)
     first_ms = ms(2010, 12, 31, tz=tz)
     last_ms = ms(2012, 1, 3, tz=tz)
@@ -67,7 +67,7 @@ async def test_a_day_ends_at_midnight(app: RedBroker, day: tuple[int, int, int],
 
 
 async def test_months_are_kept_for_queries(app: RedBroker) -> None:
-    months = tumbling("month", tz="Europe/Berlin")
+    months = tumbling("month", tz="Europe/Berlin", grace="0s")
     orders = app.stream("orders", partitions=1).group_by_key()
     orders.windowed_by(months, retention=timedelta(days=58)).count(store="months")
     starts = [ms(2025, month, 1) for month in range(2, 6)]
@@ -82,13 +82,23 @@ async def test_months_are_kept_for_queries(app: RedBroker) -> None:
 @pytest.mark.parametrize(
     ("arguments", "fix"),
     [
-        ({"size": "day"}, 'Fix: tumbling("day", tz="Europe/Berlin")'),
+        ({"size": "day"}, 'Fix: add tz="Europe/Berlin"'),
         ({"size": "hour", "tz": "UTC"}, "Fix: use day, week, month, year or a duration"),
-        ({"size": timedelta(days=1), "tz": "Asia/Tokyo"}, 'Fix: tumbling("day", tz="Asia/Tokyo")'),
+        ({"size": timedelta(days=1), "tz": "Asia/Tokyo"}, 'Fix: tumbling("day", tz="Asia/Tokyo", …)'),
         ({"size": "day", "tz": "Berlin"}, 'Write it as tz="Europe/Berlin"'),
     ],
 )
 def test_wrong_calendars_are_rejected(arguments: dict[str, Any], fix: str) -> None:
     with pytest.raises((KafkaError, ValueError)) as caught:
-        tumbling(**arguments)
+        tumbling(**arguments, grace="0s")
     assert fix in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("make_windows", "sizes"),
+    [(tumbling, ["1m"]), (hopping, ["1m", "5s"]), (sliding, ["1m"]), (session, ["1m"])],
+)
+def test_each_kind_of_window_needs_a_grace_which_can_be_zero(make_windows: Any, sizes: list[str]) -> None:
+    with pytest.raises(KafkaError, match=rf'{make_windows.__name__}\(\) needs grace=.*Fix: add grace="1m"'):
+        make_windows(*sizes)
+    assert make_windows(*sizes, grace="0s").grace_ms == 0

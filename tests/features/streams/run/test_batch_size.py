@@ -25,12 +25,12 @@ SECOND = timedelta(seconds=1)
 
 
 def joined(stream: Stream) -> Stream:
-    return stream.join(stream, lambda one, other: [one, other], within=SECOND)
+    return stream.join(stream, lambda one, other: [one, other], within=SECOND, grace="0s")
 
 
 def mixed(stream: Stream) -> Stream:
     """Both sides are in the same batch."""
-    return stream.repartition().join(stream.repartition(), lambda one, other: [one, other], within=SECOND)
+    return stream.repartition().join(stream.repartition(), lambda one, other: [one, other], within=SECOND, grace="0s")
 
 
 def timers(stream: Stream) -> Stream:
@@ -41,7 +41,9 @@ def timers(stream: Stream) -> Stream:
 
 
 def windows(stream: Stream) -> Stream:
-    return stream.group_by_key().windowed_by(hopping(SECOND, timedelta(milliseconds=10))).count().to_stream()
+    return (
+        stream.group_by_key().windowed_by(hopping(SECOND, timedelta(milliseconds=10), grace="0s")).count().to_stream()
+    )
 
 
 CASES: dict[str, tuple[Callable[[Stream], Stream], int]] = {

@@ -35,7 +35,7 @@ async def test_records_without_key_or_value_are_skipped(
 
 
 async def test_a_commit_that_is_rejected_counts_nothing(app: RedBroker) -> None:
-    app.stream("in", partitions=1).group_by_key().windowed_by(tumbling("1s")).count(store="seconds")
+    app.stream("in", partitions=1).group_by_key().windowed_by(tumbling("1s", grace="0s")).count(store="seconds")
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, 9_000), ("a", 1, 1)])
         key = TaskKeys(t.engine.settings.key_prefix, "test", "in", 0).task

@@ -69,7 +69,7 @@ def add_inverses(numbers: Any) -> None:
 
 def invert_final_sums(numbers: Any) -> None:
     """Send 1/sum of each closed window. That fails for 0, at a time when no record is processed."""
-    windows = numbers.group_by_key().windowed_by(tumbling("1s")).final()
+    windows = numbers.group_by_key().windowed_by(tumbling("1s", grace="0s")).final()
     windows.reduce(operator.add).map(lambda total: 1 / total).to("out")
 
 

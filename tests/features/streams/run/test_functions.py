@@ -125,7 +125,7 @@ def test_async_functions_and_generators_are_refused_where_they_are_wrong() -> No
 
 async def test_headers_of_producers_do_not_set_the_stream_time(app: RedBroker) -> None:
     lines = app.stream("in", partitions=1)
-    lines.group_by(lambda value: "k").windowed_by(tumbling(timedelta(seconds=1))).count().to("out")
+    lines.group_by(lambda value: "k").windowed_by(tumbling(timedelta(seconds=1), grace="0s")).count().to("out")
     async with app.test() as t:
         for second, now in enumerate([b"1", b"9999999999999", b"text"]):
             await t.send("in", 1, timestamp_ms=second * 1000, headers=[("rb-now", now)])
@@ -178,8 +178,11 @@ def forward_and_clear(value: dict[str, Any], ctx: KeyContext) -> None:
 
 
 CHANGING: dict[str, tuple[Callable[[RedBroker, Stream], Flow], list[Any]]] = {
-    "join streams": (lambda app, left: left.join(app.stream("right"), with_other, within=SECOND), [11, 21, 12, 22]),
-    "join itself": (lambda app, left: left.join(left, with_other, within=SECOND), [2, 3, 3, 4]),
+    "join streams": (
+        lambda app, left: left.join(app.stream("right"), with_other, within=SECOND, grace="0s"),
+        [11, 21, 12, 22],
+    ),
+    "join itself": (lambda app, left: left.join(left, with_other, within=SECOND, grace="0s"), [2, 3, 3, 4]),
     "join a table": (lambda app, left: left.join(app.table("right"), with_other), [21, 22]),
     "join a global table": (lambda app, left: left.join(app.global_table("right"), with_other), [21, 22]),
     "join tables": (
@@ -206,7 +209,9 @@ async def test_functions_may_change_their_arguments(app: RedBroker, case: str) -
 
 
 @pytest.mark.parametrize("is_final", [False, True])
-@pytest.mark.parametrize("windows", [hopping("10s", "5s"), sliding("5s")], ids=["hopping", "sliding"])
+@pytest.mark.parametrize(
+    "windows", [hopping("10s", "5s", grace="0s"), sliding("5s", grace="0s")], ids=["hopping", "sliding"]
+)
 async def test_each_window_of_a_record_gets_its_own_value(app: RedBroker, windows: Any, is_final: bool) -> None:
     """Functions that change their arguments give the same totals as one that adds plain numbers."""
 
@@ -254,7 +259,7 @@ FOLDS: dict[str, Callable[[Stream], Any]] = {
     "aggregate": lambda stream: stream.group_by_key().aggregate(list, lambda value, items: items.append(value)),
     "windowed": lambda stream: (
         stream.group_by_key()
-        .windowed_by(tumbling(SECOND))
+        .windowed_by(tumbling(SECOND, grace="0s"))
         .final()
         .aggregate(list, lambda value, items: items.append(value))
     ),

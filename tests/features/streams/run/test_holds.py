@@ -173,7 +173,9 @@ def create_windows_app(url: str, bug: Bug, **policy: Any) -> RedBroker:
     """Return an app that counts the records of all partitions per second, behind an internal topic."""
     app = RedBroker(url, application_id="shop", service_name="shop", stuck_after_ms=20_000)
     numbers = app.stream("in", partitions=2, **policy).map(bug.check)
-    numbers.group_by(lambda number: "all").windowed_by(tumbling("1s"), idle="5s").final().count().to("counts")
+    numbers.group_by(lambda number: "all").windowed_by(tumbling("1s", grace="0s"), idle="5s").final().count().to(
+        "counts"
+    )
     return app
 
 

@@ -80,7 +80,11 @@ async def test_a_key_in_a_partition_of_the_clients_choice_is_found() -> None:
         assert [each async for each in app.query("spend").items()] == [("u1", 7)]
 
 
-@pytest.mark.parametrize("windows", [tumbling(S), hopping(2 * S, S), sliding(S), session(S)], ids=str)
+@pytest.mark.parametrize(
+    "windows",
+    [tumbling(S, grace="0s"), hopping(2 * S, S, grace="0s"), sliding(S, grace="0s"), session(S, grace="0s")],
+    ids=str,
+)
 @pytest.mark.virtual_time
 async def test_a_query_returns_the_windows_that_the_operation_has_put_out(windows: Windows) -> None:
     app = RedBroker(application_id="shop")
@@ -111,7 +115,7 @@ async def test_a_query_returns_the_windows_that_the_operation_has_put_out(window
 
 async def test_the_results_of_closed_windows_are_read_by_another_process(valkey: Server) -> None:
     app, other = (RedBroker(valkey.url, application_id="visits") for _ in range(2))
-    visits = app.stream("visits", partitions=2).group_by_key().windowed_by(tumbling(S)).final().count()
+    visits = app.stream("visits", partitions=2).group_by_key().windowed_by(tumbling(S, grace="0s")).final().count()
     visits.to_table(store="closed")
     closed = other.query("closed")  # before the app has a connection, as in a module of a web service
     async with app, other:
@@ -126,7 +130,7 @@ async def test_the_results_of_closed_windows_are_read_by_another_process(valkey:
 
 def test_blocking_queries_in_a_synchronous_test_and_its_handlers() -> None:
     app = shop()
-    app.stream("clicks").group_by_key().windowed_by(tumbling("1d")).count(store="days")
+    app.stream("clicks").group_by_key().windowed_by(tumbling("1d", grace="0s")).count(store="days")
     spend = app.query("spend").blocking
     answers = []
 
@@ -164,7 +168,7 @@ async def test_blocking_queries_start_a_reader_that_does_not_run(valkey: Server)
 async def test_a_table_of_final_windows_says_how_to_read_it() -> None:
     app = RedBroker(application_id="shop")
     visits = app.stream("visits", partitions=1, timestamp=lambda ms: ms)
-    visits.group_by_key().windowed_by(tumbling("1s")).final().count(store="open").to_table(store="closed")
+    visits.group_by_key().windowed_by(tumbling("1s", grace="0s")).final().count(store="open").to_table(store="closed")
     async with app.test() as t:
         for ms in (1_000, 1_500, 3_000):
             await t.send("visits", ms, key="u1")

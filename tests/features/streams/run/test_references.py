@@ -100,7 +100,7 @@ JOINS = [
 
 
 def sum_seats(flights: Stream[Any, Any]) -> None:
-    windows = flights.group_by(lambda flight: "all").windowed_by(tumbling("1m"), retention="1d")
+    windows = flights.group_by(lambda flight: "all").windowed_by(tumbling("1m", grace="0s"), retention="1d")
     windows.aggregate(lambda: 0, lambda flight, total: total + flight["seats"], store="seats")
 
 
@@ -238,7 +238,7 @@ async def test_flights_from_before_the_planes_get_them_as_of_the_first_live_flig
 
 async def test_final_windows_of_old_flights_find_their_planes(app: RedBroker) -> None:
     flights = app.stream("flights", timestamp=get_ms, partitions=1)
-    counts = flights.group_by_key().windowed_by(tumbling("1m")).final().count()
+    counts = flights.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().count()
     by_name = counts.select_key(lambda window, count: window.key)
     by_name.join(app.table("planes", partitions=1), lambda count, plane: count * plane["seats"]).to("seats")
     async with app.test(start=START) as t:
@@ -317,7 +317,7 @@ async def test_an_event_that_misses_the_row_of_its_time_is_late(
 
 async def test_changes_of_reference_data_do_not_keep_a_stream_from_being_idle(app: RedBroker) -> None:
     flights = app.stream("flights", timestamp=get_ms, partitions=1).join(app.table("planes", partitions=1), add_seats)
-    flights.group_by_key().windowed_by(tumbling("1m"), idle="1m").final().count().to("counts")
+    flights.group_by_key().windowed_by(tumbling("1m", grace="0s"), idle="1m").final().count().to("counts")
     async with app.test(start=START) as t:
         await send_planes(t)
         await t.send("flights", {"ms": NOW_MS - DAY}, key="N1")

@@ -270,7 +270,15 @@ async def test_a_deletion_is_not_before_its_row_in_a_topic_out_of_order(app: Red
         assert [key async for key, _ in app.query("rows").items()] == ["b"]
 
 
-@pytest.mark.parametrize("windows", [tumbling("1m"), hopping("1m", "30s"), sliding("1m"), session("1m")])
+@pytest.mark.parametrize(
+    "windows",
+    [
+        tumbling("1m", grace="0s"),
+        hopping("1m", "30s", grace="0s"),
+        sliding("1m", grace="0s"),
+        session("1m", grace="0s"),
+    ],
+)
 async def test_all_windows_skip_records_without_a_value(app: RedBroker, windows: Windows) -> None:
     windowed = app.stream("in", partitions=1).group_by_key().windowed_by(windows)
     windowed.count(store="count")
@@ -282,7 +290,7 @@ async def test_all_windows_skip_records_without_a_value(app: RedBroker, windows:
         assert count_skipped(app) == 2
 
 
-@pytest.mark.parametrize("windows", [tumbling("1m"), session("1m")])
+@pytest.mark.parametrize("windows", [tumbling("1m", grace="0s"), session("1m", grace="0s")])
 async def test_a_windowed_function_that_declares_none_gets_it(app: RedBroker, windows: Windows) -> None:
     def count_deletions(value: int | None, count: int) -> int:
         return count + (value is None)

@@ -19,8 +19,8 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("windows", "counts"),
     [
-        (session("10ms"), {(100, 105): 2, (500, 500): 1}),
-        (sliding("10ms"), {(90, 100): 1, (95, 105): 2, (101, 111): 1, (490, 500): 1}),
+        (session("10ms", grace="0s"), {(100, 105): 2, (500, 500): 1}),
+        (sliding("10ms", grace="0s"), {(90, 100): 1, (95, 105): 2, (101, 111): 1, (490, 500): 1}),
     ],
 )
 async def test_a_record_from_the_future_closes_no_window(

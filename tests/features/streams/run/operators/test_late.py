@@ -31,7 +31,7 @@ async def send_late_records(windows: Windows) -> None:
 async def test_it_names_a_grace_that_is_enough_and_where_the_total_is(
     make_windows: Callable[..., Windows], caplog: pytest.LogCaptureFixture
 ) -> None:
-    await send_late_records(make_windows())
+    await send_late_records(make_windows(grace="0s"))
     warning = caplog.messages[0]
     assert warning.startswith("A record came too late")
     assert "`redbroker streams describe shop` has the total" in warning
@@ -51,13 +51,13 @@ async def load_with_pause(url: str, shape: str, idle: str | None, *, is_in_order
         return app.stream(topic, partitions=partitions, timestamp=lambda hour: (400_008 + hour) * 3_600_000)
 
     if shape == "join":
-        read("sales", 1).join(read("returns", 1), lambda sale, _: sale, within="1h", how="left", idle=idle)
+        read("sales", 1).join(read("returns", 1), lambda sale, _: sale, within="1h", grace="0s", how="left", idle=idle)
     else:
         sales = read("sales", 2)
         if shape == "two new keys":
             sales = sales.select_key(lambda hour: "any").repartition()
         groups = sales.group_by_key() if shape == "group_by_key" else sales.group_by(lambda hour: "all")
-        groups.windowed_by(tumbling("1d"), idle=idle).final().count()
+        groups.windowed_by(tumbling("1d", grace="0s"), idle=idle).final().count()
     ahead = ("sales", 0)
     silent = ("returns", 0) if shape == "join" else ("sales", 1)
     long_pause_s = 17 * 60 if shape == "group_by_key" else 20

@@ -181,7 +181,9 @@ async def test_a_stream_with_lag_gets_the_rows_of_its_time(valkey: Server, is_de
             clicks = app.stream("clicks", partitions=2)
             if is_delayed:  # a click without a partner comes after the changes of its row
                 others = app.stream("others", partitions=2)
-                clicks = clicks.join(others, lambda click, other: click, how="left", within="5s", name="waited")
+                clicks = clicks.join(
+                    others, lambda click, other: click, how="left", within="5s", grace="0s", name="waited"
+                )
             looked_up = clicks.join(tables["a"], lambda click, row: row or 0, how="left", name="looked-up")
             looked_up.peek(lambda key, row: seen.update({key: row}))
         return app

@@ -154,7 +154,7 @@ async def test_a_timer_by_the_clock_is_called_by_the_next_process(valkey: Server
 async def test_a_late_record_opens_no_closed_window_with_its_timer(app: RedBroker, together: bool) -> None:
     counted = app.stream("in", partitions=1).process(count, on_timer=end)
     counted.to("timers")
-    counted.group_by_key().windowed_by(tumbling(timedelta(milliseconds=10)), late="late").count().to("out")
+    counted.group_by_key().windowed_by(tumbling(timedelta(milliseconds=10), grace="0s"), late="late").count().to("out")
     records = [("a", 1, 100), ("a", 1, 140), ("b", 1, 50), ("c", 1, 141), ("c", 1, 200)]
     async with app.test() as t:
         for some in [records] if together else [[each] for each in records]:

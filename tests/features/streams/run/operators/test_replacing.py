@@ -16,7 +16,9 @@ DELAY_MS = 10_000
 def join_unmatched(app: RedBroker, **table_options: Any) -> Stream:
     """Look up a table with records that come out of another task, `DELAY_MS` after their time."""
     stream = app.stream("in")
-    unmatched = stream.join(stream.filter(lambda value: False), lambda value, _: value, how="left", within="10s")
+    unmatched = stream.join(
+        stream.filter(lambda value: False), lambda value, _: value, how="left", within="10s", grace="0s"
+    )
     return unmatched.repartition().join(app.table("rows", **table_options), lambda _, row: row, how="left", name="look")
 
 

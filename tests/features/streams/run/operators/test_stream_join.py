@@ -29,7 +29,7 @@ def an_app(storage: str | None = None, *, group: bool = False, partitions: int =
     def joined(one: Any, other: Any) -> list[Any]:
         return [one and one["ms"], other and other["ms"]]
 
-    left.join(right, joined, how="outer", within=SECOND).to("out")
+    left.join(right, joined, how="outer", within=SECOND, grace="0s").to("out")
     return app
 
 
@@ -72,7 +72,7 @@ async def test_a_repartitioned_stream_gets_as_many_partitions_as_the_topic_that_
     app.topic("out", key=str, value=str)
     left = app.stream("left", partitions=2)
     right = app.stream("right", partitions=3)
-    left.join(right.repartition(), lambda one, other: one + other, within=SECOND).to("out")
+    left.join(right.repartition(), lambda one, other: one + other, within=SECOND, grace="0s").to("out")
     async with app.test() as t:
         for topic in ("left", "right"):
             for key in "abcdef":
@@ -84,6 +84,8 @@ async def test_a_repartitioned_stream_gets_as_many_partitions_as_the_topic_that_
     ("arguments", "problem"),
     [
         ({}, "needs a window. Fix: join"),
+        ({"within": SECOND}, 'needs grace=.*Fix: add grace="1m"'),
+        ({"within": SECOND, "grace": 0}, "grace = 0 is wrong"),
         ({"within": SECOND, "how": "right"}, "how='right' is not possible with a stream"),
         ({"before": SECOND, "after": -2 * SECOND}, "leave no time for partners"),
         ({"within": 5}, "within = 5 is wrong: it has no unit"),
@@ -111,7 +113,7 @@ async def test_records_find_partners_and_come_out_alone_after_a_restart(valkey: 
 
 async def test_the_last_records_come_out_alone_if_no_others_follow(app: RedBroker) -> None:
     left, right = (app.stream(name, partitions=1) for name in ("left", "right"))
-    left.join(right, lambda one, other: [one, other], how="left", within=SECOND, idle=30 * SECOND).to("out")
+    left.join(right, lambda one, other: [one, other], how="left", within=SECOND, grace="0s", idle=30 * SECOND).to("out")
     async with app.test() as t:
         await t.send("left", 1, key="a")
         await t.advance(29)

@@ -196,7 +196,7 @@ async def test_the_keys_with_the_highest_counts(
 async def test_running_updates_need_distinct(app: RedBroker) -> None:
     counts = app.stream("words", value=str).group_by(lambda word: word).count()
     updates = counts.to_stream().map(lambda word, count: {"word": word, "count": count}).group_by(lambda row: "all")
-    for grouped in (updates, updates.windowed_by(tumbling("1d")).final()):
+    for grouped in (updates, updates.windowed_by(tumbling("1d", grace="0s")).final()):
         with pytest.raises(KafkaError, match="would list one row several times"):
             grouped.top(2, lambda row: row["count"])
     updates.top(2, lambda row: row["count"], distinct=lambda row: row["word"], store="top")
@@ -211,9 +211,9 @@ async def test_running_updates_need_distinct(app: RedBroker) -> None:
     [
         lambda grouped: grouped.mean().top(3),
         lambda grouped: grouped.count(ttl="1d").top(3),
-        lambda grouped: grouped.windowed_by(tumbling("1d")).sum().top(3),
-        lambda grouped: grouped.windowed_by(session("1h")).final().count().top(3),
-        lambda grouped: grouped.windowed_by(hopping("2h", "1h")).final().count().top(3),
+        lambda grouped: grouped.windowed_by(tumbling("1d", grace="0s")).sum().top(3),
+        lambda grouped: grouped.windowed_by(session("1h", grace="0s")).final().count().top(3),
+        lambda grouped: grouped.windowed_by(hopping("2h", "1h", grace="0s")).final().count().top(3),
         lambda grouped: grouped.top(0),
         lambda grouped: grouped.sum("cents"),
     ],
@@ -229,7 +229,7 @@ async def test_values_without_a_function_and_other_types(app: RedBroker, caplog:
     grouped.sum(lambda number: number > 1, store="large")
     grouped.min(lambda key, number: f"{key}{number}", store="string")
     grouped.max(lambda number: datetime(2000 + number % 10, 1, 1, tzinfo=UTC), store="time")
-    grouped.windowed_by(tumbling("1d")).top(2, store="top")
+    grouped.windowed_by(tumbling("1d", grace="0s")).top(2, store="top")
     async with app.test() as t:
         for number in (3, None, 1, 10**30):
             await t.send("numbers", number, key="k", timestamp_ms=0)
@@ -245,7 +245,7 @@ async def test_rows_of_pandas_have_nan_in_any_field(app: RedBroker) -> None:
     grouped = app.stream("rows").group_by(lambda row: "k")
     grouped.mean(lambda row: row["n"], store="mean")
     grouped.top(2, lambda row: row["n"], store="top")
-    grouped.windowed_by(tumbling("1d")).top(2, lambda row: row["n"], store="daily-top")
+    grouped.windowed_by(tumbling("1d", grace="0s")).top(2, lambda row: row["n"], store="daily-top")
     async with app.test() as t, Producer(app.connection) as producer:
         for row in (b'{"n":NaN,"other":1}', b'{"n":2,"other":1}', b'{"n":2,"other":NaN}'):
             await producer.send("rows", row, timestamp_ms=0)
@@ -292,7 +292,7 @@ async def test_topics_joins_and_other_processes_get_plain_results(valkey: Server
     "group",
     [
         lambda app: app.stream("rows").group_by_key(),
-        lambda app: app.stream("rows").group_by_key().windowed_by(session("1h")),
+        lambda app: app.stream("rows").group_by_key().windowed_by(session("1h", grace="0s")),
         lambda app: app.table("rows").group_by(str),
     ],
 )

@@ -153,7 +153,7 @@ async def test_a_change_that_joined_records_have_missed_is_counted(
 
 
 async def test_a_window_as_the_key_of_a_lookup_fails_with_the_fix(app: RedBroker, engine: Engine) -> None:
-    counts = app.stream("orders").group_by_key().windowed_by(tumbling("1s")).count().to_stream()
+    counts = app.stream("orders").group_by_key().windowed_by(tumbling("1s", grace="0s")).count().to_stream()
     driver = Driver(engine, app, counts.join(app.table("users"), lambda count, user: user))
     await driver.start()
     with pytest.raises(TypeError, match=r"not WindowedKey.*select_key\(lambda window, value: window.key\)"):

@@ -10,7 +10,9 @@ from tests.support.streams import send_together
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("windows", [tumbling("1m"), hopping("1m", "30s"), session("1m")]),
+    pytest.mark.parametrize(
+        "windows", [tumbling("1m", grace="0s"), hopping("1m", "30s", grace="0s"), session("1m", grace="0s")]
+    ),
     pytest.mark.parametrize("is_final", [False, True]),
 ]
 ROWS = [("a", 5, 60_000), ("a", None, 61_000), ("a", 7, 62_000), ("a", None, 63_000)]

@@ -27,7 +27,9 @@ def shop(partitions: int = 4, in_value: bool = True, **settings: Any) -> RedBrok
     app = RedBroker(application_id="shop", **settings)
     timestamp = (lambda payment: payment["ms"]) if in_value else None
     payments = app.stream("payments", partitions=partitions, timestamp=timestamp, dlq="dead")
-    payments.group_by(lambda payment: payment["card"]).windowed_by(tumbling("1m")).final().count().to("counts")
+    payments.group_by(lambda payment: payment["card"]).windowed_by(tumbling("1m", grace="0s")).final().count().to(
+        "counts"
+    )
     return app
 
 
@@ -73,7 +75,7 @@ def make_deliveries() -> RedBroker:
     """Return an app that counts parcels by the time in their values, and stops if a record fails."""
     app = RedBroker(application_id="post")
     parcels = app.stream("parcels", partitions=1, timestamp=lambda parcel: parcel["ms"])
-    parcels.group_by_key().windowed_by(tumbling("1m")).final().count().to("counts")
+    parcels.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().count().to("counts")
     return app
 
 
@@ -152,7 +154,7 @@ async def test_a_record_that_makes_others_late_is_named(
 async def test_a_record_whose_partners_are_forgotten_is_late(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
     orders = app.stream("orders", partitions=1)
     payments = app.stream("payments", partitions=1)
-    orders.join(payments, lambda order, payment: payment, within="1m", name="paid").to("paid")
+    orders.join(payments, lambda order, payment: payment, within="1m", grace="0s", name="paid").to("paid")
     async with app.test(start=START) as t:
         for topic, key, minute in (
             ("orders", "a", -9),
@@ -186,7 +188,13 @@ async def test_an_app_that_allows_more_expects_records_from_the_future(caplog: p
 @pytest.mark.long
 async def test_an_outage_is_no_idle_time(valkey: Server) -> None:
     app = RedBroker(valkey.url, application_id="clicks")
-    counts = app.stream("clicks", partitions=1).group_by_key().windowed_by(tumbling("1s"), idle="2s").final().count()
+    counts = (
+        app.stream("clicks", partitions=1)
+        .group_by_key()
+        .windowed_by(tumbling("1s", grace="0s"), idle="2s")
+        .final()
+        .count()
+    )
     found: list[int] = []
     counts.peek(found.append)
 
@@ -210,7 +218,7 @@ async def test_an_open_transaction_upstream_is_no_idle_time(valkey: Server) -> N
     app = RedBroker(valkey.url, application_id="clicks")
     found = list[int]()
     groups = app.stream("clicks", partitions=1).group_by(lambda click: "all")
-    groups.windowed_by(tumbling("1s"), idle="1s").final().count().peek(found.append)
+    groups.windowed_by(tumbling("1s", grace="0s"), idle="1s").final().count().peek(found.append)
     async with app, Producer(valkey.url, transactional_id="clicks") as producer:
         now_ms = int(time.time() * 1000)
         await app.send("clicks", 1, timestamp_ms=now_ms)

@@ -63,7 +63,7 @@ async def test_only_the_part_of_a_record_that_has_failed_is_sent_again(app: RedB
 
 async def test_a_record_that_a_join_keeps_is_sent_again_only_by_name(app: RedBroker) -> None:
     one, two = (app.stream(name, partitions=1, dlq="dead") for name in ("one", "two"))
-    one.join(two, lambda a, b: a - b, within="1m").to("out")
+    one.join(two, lambda a, b: a - b, within="1m", grace="0s").to("out")
     async with app.test(start=datetime.now(UTC)) as t:
         await t.send("one", "x", key="a")
         await t.send("two", 1, key="a")

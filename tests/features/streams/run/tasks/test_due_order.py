@@ -75,7 +75,7 @@ def draw_operation(random: Random, streams: list[Stream]) -> Stream:
         case "lookup":
             results = stream.join(other.to_table(ttl=ttl), combine, how="left")
         case "outer":
-            results = stream.join(other, combine, within=ttl, how="outer")
+            results = stream.join(other, combine, within=ttl, grace="0s", how="outer")
         case _:
             results = add_timers(other)
     return results.map(to_number)
@@ -103,7 +103,7 @@ async def run_drawn(seed: int, mode: str) -> list[tuple[str, int, int]]:
     seen = []
     last = streams[-1].merge(random.choice(streams[:-1])) if random.random() < 0.5 else streams[-1]
     if random.random() < 0.25:  # only at the end, because their keys are windows
-        last = add_timers(last.group_by_key().windowed_by(tumbling("4s")).final().count())
+        last = add_timers(last.group_by_key().windowed_by(tumbling("4s", grace="0s")).final().count())
     last.process(lambda value, ctx: seen.append((str(ctx.key), value, ctx.timestamp_ms - START_MS)))
     if mode == "steps":
         records = sorted(records + [Sent(second, topic, "x", TICK) for second in range(END_S) for topic in topics])

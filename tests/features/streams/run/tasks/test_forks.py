@@ -93,22 +93,22 @@ def group_in_windows(orders: Any, windows: Any) -> Any:
     return orders.group_by_key().windowed_by(windows, late="late")
 
 
-HOPPING = hopping("1m", "30s")
+HOPPING = hopping("1m", "30s", grace="0s")
 PROGRAMS: dict[str, Callable[[RedBroker, Any, Any], Any]] = {
     "merged with itself": lambda app, orders, tax: orders.merge(orders).map(tax),
-    "joined with itself": lambda app, orders, tax: orders.join(orders, tax, within="5s"),
-    "joined with a branch": lambda app, orders, tax: orders.map(tax).join(orders, tax, within="5s"),
+    "joined with itself": lambda app, orders, tax: orders.join(orders, tax, within="5s", grace="0s"),
+    "joined with a branch": lambda app, orders, tax: orders.map(tax).join(orders, tax, within="5s", grace="0s"),
     "row": lambda app, orders, tax: orders.join(app.table("rows", partitions=1), lambda order, row: tax(row)),
     "global row": lambda app, orders, tax: orders.join(app.global_table("rows"), lambda order, row: tax(row)),
     "windows that hop": lambda app, orders, tax: group_in_windows(orders, HOPPING).reduce(tax),
     "windows that hop, sum": lambda app, orders, tax: group_in_windows(orders, HOPPING).sum(
         lambda order: tax(order)["cents"][0]
     ),
-    "windows that slide": lambda app, orders, tax: group_in_windows(orders, sliding("1m")).max(
+    "windows that slide": lambda app, orders, tax: group_in_windows(orders, sliding("1m", grace="0s")).max(
         lambda order: tax(order)["cents"][0]
     ),
     "windows beside a map": lambda app, orders, tax: (
-        orders.map(tax) and group_in_windows(orders, tumbling("1m")).count()
+        orders.map(tax) and group_in_windows(orders, tumbling("1m", grace="0s")).count()
     ),
 }
 

@@ -321,7 +321,7 @@ def test_windows_downstream_get_each_result_once(has_other_key: bool, seed: int)
     def declare(app: RedBroker, grace: timedelta) -> None:
         counts = app.stream("a").group_by_key().windowed_by(tumbling(SIZE / 3, grace=grace)).final().count()
         grouped = counts.group_by(lambda window, count: "all" if has_other_key and window.key != "end" else window.key)
-        send_windows(grouped.windowed_by(tumbling(SIZE)).final().reduce(lambda total, count: total + count))
+        send_windows(grouped.windowed_by(tumbling(SIZE, grace="0s")).final().reduce(lambda total, count: total + count))
 
     outcome = run_in_memory(declare, draw_runs(seed, may_go_back=False))
     totals = Counter[tuple[str, int, int]]()
@@ -340,7 +340,7 @@ def test_windows_whose_input_is_delayed_for_longer_do_not_open_again(seed: int, 
     def declare(app: RedBroker, grace: timedelta) -> None:
         pairs = app.stream("a").join(app.stream("b"), lambda a, b: 1, within=NEAR, grace=grace, how="left")
         both = pairs.repartition().merge(app.stream("c"))
-        send_windows(both.group_by_key().windowed_by(tumbling(NEAR)).final().count())
+        send_windows(both.group_by_key().windowed_by(tumbling(NEAR, grace="0s")).final().count())
 
     first, *others = draw_runs(seed, "aac", may_go_back=False)
     outcome = run_in_memory(declare, [first._replace(stores_no_graces=stores_no_graces), *others])
@@ -357,7 +357,7 @@ def test_results_that_were_due_when_the_app_stopped_are_not_late(
     def declare(app: RedBroker, grace: timedelta, failing_key: str = "") -> None:
         counts = app.stream("a").group_by_key().windowed_by(tumbling(NEAR, grace=grace)).final().count()
         checked = counts.map(lambda window, count: count // (window.key != failing_key))
-        days = checked.group_by_key().windowed_by(tumbling(SIZE)).final().count()
+        days = checked.group_by_key().windowed_by(tumbling(SIZE, grace="0s")).final().count()
         days.map(lambda window, count: ["day", window.start_ms]).to("out")
 
     async def run() -> int:

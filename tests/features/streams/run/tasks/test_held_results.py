@@ -28,11 +28,16 @@ def add_up_twice(app: RedBroker, first: Any, second: Any) -> None:
 @pytest.mark.parametrize(
     ("first", "second", "closing_hour", "total"),
     [
-        (tumbling("1d"), tumbling("1d"), 24, 8),
-        (tumbling("6h"), tumbling("1d"), 24, 8),
-        (tumbling("1d", grace="3h"), tumbling("1d"), 27, 8),
-        (tumbling("day", tz=NEW_YORK), tumbling("day", tz=NEW_YORK), 6, 2),
-        (hopping("12h", "6h"), tumbling("1d"), 30, 15),  # the window from 18:00 has a result for Monday
+        (tumbling("1d", grace="0s"), tumbling("1d", grace="0s"), 24, 8),
+        (tumbling("6h", grace="0s"), tumbling("1d", grace="0s"), 24, 8),
+        (tumbling("1d", grace="3h"), tumbling("1d", grace="0s"), 27, 8),
+        (tumbling("day", tz=NEW_YORK, grace="0s"), tumbling("day", tz=NEW_YORK, grace="0s"), 6, 2),
+        (
+            hopping("12h", "6h", grace="0s"),
+            tumbling("1d", grace="0s"),
+            30,
+            15,
+        ),  # the window from 18:00 has a result for Monday
     ],
     ids=["day", "hours", "grace", "calendar", "hopping"],
 )
@@ -51,7 +56,7 @@ async def test_the_second_window_waits_for_results_that_take_several_commits(
     app: RedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time_windows, "RESULTS_MAX", 2)
-    add_up_twice(app, tumbling("1d"), tumbling("1d"))
+    add_up_twice(app, tumbling("1d", grace="0s"), tumbling("1d", grace="0s"))
     hours = range(73)
     async with app.test() as t:
         async with t.backlog():
@@ -62,7 +67,9 @@ async def test_the_second_window_waits_for_results_that_take_several_commits(
 
 
 @pytest.mark.parametrize(
-    "first", [tumbling("1d"), session("1d"), sliding("1ms", grace="1d")], ids=["day", "session", "sliding"]
+    "first",
+    [tumbling("1d", grace="0s"), session("1d", grace="0s"), sliding("1ms", grace="1d")],
+    ids=["day", "session", "sliding"],
 )
 async def test_the_second_window_waits_for_the_delivery_of_the_last_of_these_commits(
     app: RedBroker, monkeypatch: pytest.MonkeyPatch, first: Any
@@ -77,7 +84,7 @@ async def test_the_second_window_waits_for_the_delivery_of_the_last_of_these_com
     monkeypatch.setattr(time_windows, "RESULTS_MAX", 2)
     monkeypatch.setattr(key_windows, "KEYS_MAX", 2)
     counts = app.stream("flights", partitions=1).group_by_key().windowed_by(first).final().count()
-    totals = counts.group_by(lambda count: "all").windowed_by(tumbling("1d"))
+    totals = counts.group_by(lambda count: "all").windowed_by(tumbling("1d", grace="0s"))
     totals.final().reduce(lambda one, other: one + other).to("totals")
     async with app.test() as t:
         for hour in range(11):
@@ -90,8 +97,8 @@ async def test_the_second_window_waits_for_the_delivery_of_the_last_of_these_com
 async def test_the_second_window_waits_for_a_partition_that_is_behind_and_has_no_open_window(
     app: RedBroker, size: str, minutes: int, wait_minutes: int
 ) -> None:
-    counts = app.stream("flights", partitions=2).group_by_key().windowed_by(tumbling(size)).final().count()
-    totals = counts.group_by(lambda count: "all").windowed_by(tumbling(size))
+    counts = app.stream("flights", partitions=2).group_by_key().windowed_by(tumbling(size, grace="0s")).final().count()
+    totals = counts.group_by(lambda count: "all").windowed_by(tumbling(size, grace="0s"))
     totals.final().reduce(lambda one, other: one + other).to("totals")
     ahead, behind = "k2", "k3"  # in different partitions
     closing_minute = minutes + wait_minutes

@@ -102,7 +102,7 @@ async def test_a_record_that_fails_does_not_let_a_window_close_twice(
     app: RedBroker, first: int, results: list[bytes], dead: int
 ) -> None:
     """If the result of the window fails, too, it is closed for good."""
-    windows = app.stream("a", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m")).final()
+    windows = app.stream("a", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m", grace="0s")).final()
     windows.aggregate(int, lambda value, total: total + value).filter(lambda total: 1 / total).to("out")
     async with app.test() as t:
         for value, second in [(first, 10), ("bad", 65), (2, 20), (4, 70), (8, 130)]:
@@ -193,7 +193,7 @@ def balance(order: Any, payment: Any) -> int:
 async def joined(app: RedBroker, records: list[tuple[str, str, Any]], later: bool) -> tuple[Any, Any]:
     """Results and letters. `later`: the function after the join fails, and not the joiner."""
     orders, payments = (app.stream(name, partitions=1, dlq="dead") for name in ("cents", "paid"))
-    pairs = orders.join(payments, (lambda *both: both) if later else balance, within="1m")
+    pairs = orders.join(payments, (lambda *both: both) if later else balance, within="1m", grace="0s")
     (pairs.map(lambda both: balance(*both)) if later else pairs).to("out")
     async with app.test() as t:
         for topic, key, amount in records:

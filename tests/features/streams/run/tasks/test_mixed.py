@@ -61,7 +61,7 @@ def branches(a: Any, b: Any, c: Any) -> Any:
     return twice(other).merge(one, c).join(table(one), pair, how="left")
 
 
-SHORT = tumbling(ms(200))
+SHORT = tumbling(ms(200), grace="0s")
 LONG = tumbling(ms(200), grace=GRACE)
 APPS: dict[str, Build] = {
     "aggregates": lambda a, b, c: table(moved(a)).join(table(moved(b)), pair, how="outer"),
@@ -81,20 +81,28 @@ APPS: dict[str, Build] = {
     "windows": lambda a, b, c: windows(a, SHORT).join(windows(b, SHORT), pair, how="outer"),
     "windows with another grace": lambda a, b, c: windows(a, SHORT).join(windows(b, LONG), pair, how="outer"),
     "windows that are kept": lambda a, b, c: windows(a, SHORT, retention=ms(330)).join(windows(b, LONG), pair),
-    "hopping windows": lambda a, b, c: windows(a, x := hopping(ms(200), ms(70))).join(windows(b, x), pair),
-    "final windows": lambda a, b, c: final(a, SHORT).join(final(b, LONG), pair, within=ms(200), how="outer"),
+    "hopping windows": lambda a, b, c: windows(a, x := hopping(ms(200), ms(70), grace="0s")).join(windows(b, x), pair),
+    "final windows": lambda a, b, c: final(a, SHORT).join(
+        final(b, LONG), pair, within=ms(200), grace="0s", how="outer"
+    ),
     "final windows and a table": lambda a, b, c: final(a, SHORT).join(final(b, SHORT).to_table(), pair, how="left"),
-    "streams": lambda a, b, c: twice(a).join(b.merge(c).filter(bool), pair, within=ms(200), how="outer"),
-    "three streams": lambda a, b, c: a.join(b, pair, within=ms(100)).join(c, pair, within=ms(100), how="left"),
-    "two branches behind": lambda a, b, c: (x := a.join(b, pair, within=ms(100), how="left"), x.map(str))[0],
+    "streams": lambda a, b, c: twice(a).join(b.merge(c).filter(bool), pair, within=ms(200), grace="0s", how="outer"),
+    "three streams": lambda a, b, c: a.join(b, pair, within=ms(100), grace="0s").join(
+        c, pair, within=ms(100), grace="0s", how="left"
+    ),
+    "two branches behind": lambda a, b, c: (x := a.join(b, pair, within=ms(100), grace="0s", how="left"), x.map(str))[
+        0
+    ],
     "timers behind": lambda a, b, c: a.merge(b).process(count, on_timer=report),
     "rows that expire behind": lambda a, b, c: a.merge(b).to_table(ttl=ms(300)),
-    "sessions behind": lambda a, b, c: a.merge(b).group_by_key().windowed_by(session(ms(100))).final().count(),
+    "sessions behind": lambda a, b, c: (
+        a.merge(b).group_by_key().windowed_by(session(ms(100), grace="0s")).final().count()
+    ),
 }
 ONE_BY_ONE: dict[str, Build] = {
     "rows that expire": lambda a, b, c: a.join(b.to_table(ttl=ms(300)), pair),
     "timers": lambda a, b, c: a.process(count, on_timer=report).merge(b),
-    "records without a partner": lambda a, b, c: a.join(b, pair, within=ms(100), how="left").merge(c),
+    "records without a partner": lambda a, b, c: a.join(b, pair, within=ms(100), grace="0s", how="left").merge(c),
     "the same topic twice": lambda a, b, c: (a.to("out"), b.to("out"), a.merge(b))[2],
 }
 

@@ -50,7 +50,7 @@ async def until_described(app: RedBroker, text: str) -> None:
 def count_minutes(app: RedBroker, idle: str | None) -> list[int]:
     counts: list[int] = []
     sales = app.stream("sales", partitions=2).group_by(lambda sale: "all", name="all")
-    sales.windowed_by(tumbling("1m"), idle=idle).final().count(store="minutes").peek(counts.append)
+    sales.windowed_by(tumbling("1m", grace="0s"), idle=idle).final().count(store="minutes").peek(counts.append)
     return counts
 
 
@@ -76,7 +76,7 @@ async def test_a_partition_is_silent_if_all_its_records_fail(
     counts: list[int] = []
     start_ms = 28_000_000 * MINUTE_MS
     sales = app.stream("sales", partitions=2, timestamp=lambda sale: start_ms + sale["ms"], on_failure="skip")
-    sales.group_by(lambda sale: "all").windowed_by(tumbling("1m")).final().count().peek(counts.append)
+    sales.group_by(lambda sale: "all").windowed_by(tumbling("1m", grace="0s")).final().count().peek(counts.append)
     async with app:
         for time_ms in 0, MINUTE_MS:
             await app.send("sales", {"ms": time_ms}, partition=0)
@@ -134,7 +134,7 @@ async def test_a_change_of_a_table_closes_no_window_and_a_newer_row_is_still_cou
     counts: list[int] = []
     prices = app.table("prices", partitions=1, timestamp=lambda price: price)
     sales = app.stream("sales", partitions=1).join(prices, lambda sale, price: price, name="priced")
-    sales.group_by_key().windowed_by(tumbling("1m"), idle="40s").final().count().peek(counts.append)
+    sales.group_by_key().windowed_by(tumbling("1m", grace="0s"), idle="40s").final().count().peek(counts.append)
     start_ms = 28_000_000 * MINUTE_MS
     async with app:
         await app.send("prices", start_ms, key="tea")
@@ -168,7 +168,7 @@ async def test_a_live_record_waits_only_for_a_timer_that_it_would_pass_on_its_wa
 
 async def test_idle_closes_the_window_of_a_key_while_another_partition_is_behind(app: RedBroker) -> None:
     keys: list[str] = []
-    seconds = app.stream("sales", partitions=2).group_by_key().windowed_by(tumbling("1s"), idle="2s")
+    seconds = app.stream("sales", partitions=2).group_by_key().windowed_by(tumbling("1s", grace="0s"), idle="2s")
     seconds.final().count().peek(lambda window, count: keys.append(window.key))
 
     async def is_closed_after_an_old_record() -> bool:
@@ -201,7 +201,7 @@ async def test_final_results_keep_their_order_if_one_process_ends_its_wait_later
     stories: list[str] = []
     apps = [RedBroker(valkey.url, application_id="shop") for _ in range(2)]
     for app in apps:
-        minutes = app.stream("sales", partitions=2).group_by(lambda shop: shop).windowed_by(tumbling("1m"))
+        minutes = app.stream("sales", partitions=2).group_by(lambda shop: shop).windowed_by(tumbling("1m", grace="0s"))
         shops = minutes.final().count().map(lambda window, count: window.key).group_by(lambda shop: "all")
         shops.reduce(lambda one, other: f"{one} {other}").to_stream().peek(stories.append)
     async with apps[0], apps[1]:
@@ -220,7 +220,7 @@ def count_priced_minutes(app: RedBroker, *, is_reference_data: bool, has_new_key
     prices = app.table("prices", partitions=2, history=None if is_reference_data else "1d")
     sales = app.stream("sales", partitions=2, timestamp=lambda time_ms: time_ms)
     sales = (sales.select_key(lambda key, sale: key) if has_new_key else sales).join(prices, max, how="left")
-    sales.group_by_key().windowed_by(tumbling("1m")).final().count().peek(counts.append)
+    sales.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().count().peek(counts.append)
     return counts
 
 
@@ -261,7 +261,7 @@ async def test_a_later_row_in_another_partition_closes_a_window_after_the_wait(
 @pytest.mark.virtual_time
 async def test_a_query_has_a_window_at_once_and_until_its_wait_ends(app: RedBroker) -> None:
     sales = app.stream("sales", partitions=2).group_by(lambda sale: "all")
-    sales.windowed_by(tumbling("1m"), idle="40s").count(store="minutes")
+    sales.windowed_by(tumbling("1m", grace="0s"), idle="40s").count(store="minutes")
 
     async def query() -> dict[int, int]:
         return {window.start_ms: count for window, count in (await app.query("minutes").windows("all")).items()}
@@ -298,7 +298,13 @@ async def test_with_strict_order_idle_covers_the_pause_of_a_producer(
 ) -> None:
     counts: list[int] = []
     app = RedBroker(valkey.url, application_id="shop", strict_order=True)
-    minutes = app.stream("sales", partitions=2).group_by_key().windowed_by(tumbling("1m"), idle=idle).final().count()
+    minutes = (
+        app.stream("sales", partitions=2)
+        .group_by_key()
+        .windowed_by(tumbling("1m", grace="0s"), idle=idle)
+        .final()
+        .count()
+    )
     minutes.select_key(lambda count: "latest").to_table().to_stream().peek(counts.append)
     async with app:
         for shop, minute in ("k3", 0), ("k2", 1), ("k2", 2):
@@ -320,7 +326,11 @@ async def test_a_match_waits_for_a_record_without_a_partner_only_before_a_reduce
     orders = app.stream("orders", partitions=2)
     orders = orders.select_key(lambda key, order: key) if has_new_key else orders
     paid = orders.join(
-        app.stream("payments", partitions=2), lambda order, payment: f"{order} {payment}", within="10s", how="left"
+        app.stream("payments", partitions=2),
+        lambda order, payment: f"{order} {payment}",
+        within="10s",
+        grace="0s",
+        how="left",
     )
     groups = paid.group_by(lambda result: "all") if has_new_key else paid.group_by_key()
     totals = groups.reduce(lambda one, other: f"{one}, {other}") if needs_order else groups.count()

@@ -23,7 +23,7 @@ def final_results(stream: Stream) -> Stream:
     """One result for each key. A function after it rejects that of k30."""
     return (
         stream.group_by_key()
-        .windowed_by(tumbling(timedelta(milliseconds=10)))
+        .windowed_by(tumbling(timedelta(milliseconds=10), grace="0s"))
         .final()
         .count()
         .map(lambda key, _: checked(key.key))
@@ -86,8 +86,13 @@ async def test_delayed_results_behind_a_store_keep_their_own_time_for_windows(
     minute = timedelta(minutes=1)
     one = app.stream("a", partitions=1)
     two = app.stream("b", partitions=1)
-    groups = one.join(two, lambda a, b: a, within=minute, how="left").to_table().to_stream().group_by(lambda a: "all")
-    (groups.windowed_by(tumbling(minute)) if to_windows else groups).count()
+    groups = (
+        one.join(two, lambda a, b: a, within=minute, grace="0s", how="left")
+        .to_table()
+        .to_stream()
+        .group_by(lambda a: "all")
+    )
+    (groups.windowed_by(tumbling(minute, grace="0s")) if to_windows else groups).count()
     async with app.test():
         assert instance_of(app).streams is not None
         operators = [each for task in instance_of(app).streams.tasks.values() for each in task._pipeline._delays]
@@ -104,9 +109,9 @@ async def test_pairs_close_no_windows_that_records_without_a_partner_need(
     if partitions > 1:
         one = one.repartition()
         two = two.repartition()
-    joined = one.join(two, lambda a, b: "pair" if b else "alone", within="10s", how=how)
+    joined = one.join(two, lambda a, b: "pair" if b else "alone", within="10s", grace="0s", how=how)
     found = dict[Any, int]()
-    counts = joined.group_by(lambda kind: kind).windowed_by(tumbling("5s")).final().count()
+    counts = joined.group_by(lambda kind: kind).windowed_by(tumbling("5s", grace="0s")).final().count()
     counts.peek(lambda window, count: found.update({(window.key, window.start_ms): count}))
     times_ms = range(0, 24_000, 2_000)
     async with app.test() as t:
@@ -118,7 +123,7 @@ async def test_pairs_close_no_windows_that_records_without_a_partner_need(
 
 async def test_windows_wait_for_the_final_results_of_a_task_without_new_records(app: RedBroker) -> None:
     found = list[int]()
-    of = tumbling("1s")
+    of = tumbling("1s", grace="0s")
     counts = app.stream("a", partitions=3).group_by(str).windowed_by(of).final().count()
     counts.group_by(lambda _: "all").windowed_by(of).final().count().peek(found.append)
     async with app.test() as t:

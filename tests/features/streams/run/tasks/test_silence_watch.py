@@ -57,10 +57,10 @@ SHAPES: dict[str, Callable[[Any, RedBroker], Any]] = {
     "timer": lambda events, app: events.process(restart_timer, on_timer=report_silence),
     "periodic timer": lambda events, app: events.process(restart_timer, on_timer=report_again_and_again),
     "tumbling": lambda events, app: count_final(events, tumbling("1m", grace="10s")),
-    "hopping": lambda events, app: count_final(events, hopping("2m", "1m")),
-    "sliding": lambda events, app: count_final(events, sliding("1m")),
-    "session": lambda events, app: count_final(events, session("1m")),
-    "left join": lambda events, app: events.join(app.stream("others"), pair, how="left", within="1m"),
+    "hopping": lambda events, app: count_final(events, hopping("2m", "1m", grace="0s")),
+    "sliding": lambda events, app: count_final(events, sliding("1m", grace="0s")),
+    "session": lambda events, app: count_final(events, session("1m", grace="0s")),
+    "left join": lambda events, app: events.join(app.stream("others"), pair, how="left", within="1m", grace="0s"),
     "delayed lookup": lambda events, app: events.join(app.table("rows", history="1h"), pair, how="left", grace="1m"),
     "ttl": lambda events, app: events.group_by_key().count(ttl="3m").to_stream(),
     "timer, then a new key": lambda events, app: (
@@ -109,7 +109,9 @@ async def test_four_partitions_give_the_results_of_one(shape: str, is_backlog: b
 
 def sum_minutes(app: RedBroker) -> None:
     events = app.stream("events", partitions=2)
-    events.group_by_key().windowed_by(tumbling("1m")).final().reduce(lambda one, other: one + other).to("sums")
+    events.group_by_key().windowed_by(tumbling("1m", grace="0s")).final().reduce(lambda one, other: one + other).to(
+        "sums"
+    )
 
 
 async def close_and_add_up(t: Any) -> int:
@@ -161,7 +163,7 @@ async def test_history_that_is_loaded_key_by_key_with_pauses_loses_no_record(app
 
 
 async def test_history_that_is_loaded_as_a_file_for_each_key_and_day_splits_no_session(app: RedBroker) -> None:
-    count_final(app.stream("events", partitions=2), session("7h")).to("counts")
+    count_final(app.stream("events", partitions=2), session("7h", grace="0s")).to("counts")
     async with app.test() as t:
         start_ms = t.clock.now_ms() - 240 * HOUR_MS
         for day in range(2):
@@ -175,7 +177,7 @@ async def test_history_that_is_loaded_as_a_file_for_each_key_and_day_splits_no_s
 
 
 async def test_a_key_whose_file_came_first_loses_no_record_when_another_key_overtakes_it(app: RedBroker) -> None:
-    count_final(app.stream("events", partitions=2), session("7h")).to("counts")
+    count_final(app.stream("events", partitions=2), session("7h", grace="0s")).to("counts")
     async with app.test() as t:
         start_ms = t.clock.now_ms() - 240 * HOUR_MS
         for key, day in (QUIET, 0), (BUSY, 0), (BUSY, 1), (QUIET, 1):
@@ -202,7 +204,7 @@ async def test_a_partition_follows_only_as_far_as_its_results_need(app: RedBroke
 
 
 async def test_windows_that_hold_no_result_stay_open(app: RedBroker) -> None:
-    app.stream("events", partitions=2).group_by_key().windowed_by(tumbling("1m")).count().to("counts")
+    app.stream("events", partitions=2).group_by_key().windowed_by(tumbling("1m", grace="0s")).count().to("counts")
     async with app.test() as t:
         start_ms = t.clock.now_ms() - 24 * HOUR_MS
         for key, time_ms in (QUIET, start_ms), (BUSY, start_ms + HOUR_MS), (QUIET, start_ms + 1):

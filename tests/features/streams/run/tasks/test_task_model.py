@@ -32,8 +32,8 @@ def pair(one: Any, other: Any) -> Any:
     return [one, other]
 
 
-def streams(**arguments: Any) -> Callable[[RedBroker], Flow]:
-    return lambda app: app.stream("a").join(app.stream("b"), pair, **arguments)
+def streams(grace: timedelta = timedelta(), **arguments: Any) -> Callable[[RedBroker], Flow]:
+    return lambda app: app.stream("a").join(app.stream("b"), pair, grace=grace, **arguments)
 
 
 def lookup(how: Any = "left", grace: timedelta | None = None, **table: Any) -> Callable[[RedBroker], Flow]:
@@ -96,7 +96,7 @@ APPS: dict[str, Callable[[RedBroker], Flow]] = {
     "join with later records": streams(before=ms(-200), after=ms(400), how="outer"),
     "join with earlier records": streams(before=ms(400), after=ms(-200), grace=GRACE, how="left"),
     "join with records of the same time": streams(within=ms(0), how="outer"),
-    "self join": lambda app: (stream := app.stream("a")).join(stream, pair, within=ms(200)),
+    "self join": lambda app: (stream := app.stream("a")).join(stream, pair, within=ms(200), grace="0s"),
     "lookup": lookup(),
     "lookup in rows that expire": lookup(ttl=ms(300)),
     "lookup in a history": lookup(history=ms(500)),
@@ -110,13 +110,13 @@ APPS: dict[str, Callable[[RedBroker], Flow]] = {
     "count": lambda app: app.stream("a").group_by_key().count(ttl=ms(300)),
     "tumbling": windows(tumbling(ms(200), grace=GRACE), retention=ms(2_000)),
     "tumbling, final": windows(tumbling(ms(200), grace=GRACE), final=True),
-    "hopping": windows(hopping(ms(200), ms(70))),
+    "hopping": windows(hopping(ms(200), ms(70), grace="0s")),
     "hopping, final": windows(hopping(ms(200), ms(70), grace=GRACE), final=True),
     "sliding": windows(sliding(ms(200), grace=GRACE), retention=ms(2_000)),
-    "sliding, final": windows(sliding(ms(200)), final=True),
+    "sliding, final": windows(sliding(ms(200), grace="0s"), final=True),
     "session": windows(session(ms(100), grace=GRACE), retention=ms(2_000)),
     "session, final": windows(session(ms(100), grace=GRACE), final=True),
-    "joined windows": joined(tumbling(ms(200))),
+    "joined windows": joined(tumbling(ms(200), grace="0s")),
     "joined sessions": joined(session(ms(100), grace=GRACE)),
     "timers": lambda app: app.stream("a").group_by_key().process(count, on_timer=report),
     "results with a later time": later,
@@ -182,9 +182,9 @@ LONG: dict[str, tuple[str, Callable[[RedBroker], Flow]]] = {
     "left join with a long grace": ("ab", streams(within=ms(10), grace=HOUR, how="left")),
     "lookup in a long history": ("ba", lookup(history=HOUR)),
     "lookup in a long history after a grace": ("ba", lookup(history=HOUR, grace=GRACE)),
-    "session with a long retention": ("a", windows(session(ms(10)), retention=HOUR)),
+    "session with a long retention": ("a", windows(session(ms(10), grace="0s"), retention=HOUR)),
     "session with a long grace": ("a", windows(session(ms(10), grace=HOUR), final=True)),
-    "sliding with a long retention": ("a", windows(sliding(ms(10)), retention=HOUR)),
+    "sliding with a long retention": ("a", windows(sliding(ms(10), grace="0s"), retention=HOUR)),
     "sliding with a long grace": ("a", windows(sliding(ms(10), grace=HOUR), final=True)),
     "joined sessions": ("ab", joined(session(ms(10), grace=HOUR))),
 }

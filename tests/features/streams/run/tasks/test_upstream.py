@@ -78,7 +78,7 @@ async def test_a_task_that_works_through_due_results_is_not_stuck(
         return value
 
     app = RedBroker(valkey.url, application_id="app")
-    minutes = app.stream("events", partitions=1).group_by_key().windowed_by(tumbling("1m")).final().count()
+    minutes = app.stream("events", partitions=1).group_by_key().windowed_by(tumbling("1m", grace="0s")).final().count()
     minutes.map_async(slowly).group_by(lambda _: "all").count().to_stream().peek(totals.append)
     async with app:
         await asyncio.gather(*(app.send("events", 1, key=f"k{number}", timestamp_ms=0) for number in range(30)))
@@ -121,7 +121,9 @@ async def test_a_replay_closes_no_window_early() -> None:
     app = RedBroker(application_id="app")
     app.topic("hours", key=WindowedKey, value=int)
     clicks = app.stream("clicks", partitions=4, timestamp=lambda click: int(click["ms"]))
-    hours = clicks.group_by(lambda click: click["user"]).windowed_by(tumbling(timedelta(hours=1)), late="late")
+    hours = clicks.group_by(lambda click: click["user"]).windowed_by(
+        tumbling(timedelta(hours=1), grace="0s"), late="late"
+    )
     hours.final().count().to("hours")
     random = Random(1)
     expected: Counter[tuple[str, int]] = Counter()

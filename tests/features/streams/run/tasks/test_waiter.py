@@ -8,11 +8,11 @@ pytestmark = pytest.mark.slow
 
 
 SHAPES = {
-    "join": lambda a, b: a.join(b, lambda x, y: 1, within="0s", idle="1s"),
-    "outer join": lambda a, b: a.join(b, lambda x, y: 1, how="outer", within="5ms", idle="1s"),
-    "tumbling": lambda a, b: a.group_by_key().windowed_by(tumbling("1ms"), idle="1s").final().count(),
-    "sliding": lambda a, b: a.group_by_key().windowed_by(sliding("1ms"), idle="1s").final().reduce(max),
-    "session": lambda a, b: a.group_by_key().windowed_by(session("1ms"), idle="1s").final().count(),
+    "join": lambda a, b: a.join(b, lambda x, y: 1, within="0s", grace="0s", idle="1s"),
+    "outer join": lambda a, b: a.join(b, lambda x, y: 1, how="outer", within="5ms", grace="0s", idle="1s"),
+    "tumbling": lambda a, b: a.group_by_key().windowed_by(tumbling("1ms", grace="0s"), idle="1s").final().count(),
+    "sliding": lambda a, b: a.group_by_key().windowed_by(sliding("1ms", grace="0s"), idle="1s").final().reduce(max),
+    "session": lambda a, b: a.group_by_key().windowed_by(session("1ms", grace="0s"), idle="1s").final().count(),
     "timer": lambda a, b: a.process(
         lambda value, ctx: ctx.set_timer(ctx.timestamp_ms + 1), on_timer=lambda key, ctx: ctx.forward(1), idle="1s"
     ),

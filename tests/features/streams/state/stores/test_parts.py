@@ -247,7 +247,7 @@ async def test_only_a_busy_key_is_stored_as_an_index(app: RedBroker, engine: Eng
             data = data[13 + found[-1] :]
         return found
 
-    driver = Driver(engine, app, app.stream("left").join(app.stream("right"), pair, within="1h"))
+    driver = Driver(engine, app, app.stream("left").join(app.stream("right"), pair, within="1h", grace="0s"))
 
     async def send(count: int) -> tuple[bytes, bytes]:
         await driver.start()

@@ -174,7 +174,7 @@ async def test_types_survive_each_operation() -> None:
     genres.aggregate(lambda: None, count, store="plays")
     genres.aggregate(list, lambda song, last: [*last, song], store="last")
     genres.reduce(lambda one, other: replace(other, name=one.name + other.name), store="names")
-    genres.windowed_by(tumbling(timedelta(minutes=1))).aggregate(lambda: None, count, store="per-minute")
+    genres.windowed_by(tumbling(timedelta(minutes=1), grace="0s")).aggregate(lambda: None, count, store="per-minute")
 
     def remember(song: Song, ctx: Any) -> None:
         ctx.state = [*(ctx.state or []), song]
@@ -200,8 +200,8 @@ async def test_keys_that_are_numbers_meet_those_of_topics() -> None:
     calls = app.stream("calls", key=int, partitions=4)
     orders = app.stream("orders", partitions=4).select_key(lambda order: order["customer"])
     orders.join(customers, lambda key, order, customer: [key, customer]).to("with-table")
-    orders.join(calls, lambda key, order, call: [key, call], within=timedelta(minutes=1)).to("with-stream")
-    minutes = orders.group_by_key().windowed_by(tumbling(timedelta(minutes=1))).count(store="minutes")
+    orders.join(calls, lambda key, order, call: [key, call], within=timedelta(minutes=1), grace="0s").to("with-stream")
+    minutes = orders.group_by_key().windowed_by(tumbling(timedelta(minutes=1), grace="0s")).count(store="minutes")
     minutes.to("per-minute")
     async with app.test() as t:
         for number in range(8):
@@ -235,7 +235,7 @@ async def test_streams_of_several_types_can_be_merged() -> None:
 async def test_topics_get_no_types() -> None:
     app = RedBroker(application_id="songs")
     songs = app.stream("songs", value=Song, partitions=1).group_by(lambda song: song.genre)
-    minute = songs.windowed_by(tumbling(timedelta(minutes=1)), late="late")
+    minute = songs.windowed_by(tumbling(timedelta(minutes=1), grace="0s"), late="late")
     app.stream("read", partitions=1).peek(print)
     changes = minute.aggregate(list, lambda song, last: [song]).to_stream()
     changes.map(lambda songs: {"songs": songs}).to("out")
@@ -251,7 +251,9 @@ async def test_topics_get_no_types() -> None:
 
 async def test_a_window_can_be_a_key() -> None:
     app = RedBroker(application_id="articles")
-    hours = app.stream("views", partitions=2).group_by_key().windowed_by(tumbling(timedelta(hours=1))).count()
+    hours = (
+        app.stream("views", partitions=2).group_by_key().windowed_by(tumbling(timedelta(hours=1), grace="0s")).count()
+    )
     hours.group_by(lambda window, count: window._replace(key="en")).count(store="per-language").to("out")
     hours.group_by(lambda window, count: str(window._replace(key="en"))).count().to("as-text")
     async with app.test() as t:

@@ -36,7 +36,7 @@ PROGRAMS: dict[str, tuple[Callable[[Any], Any], bytes]] = {
     "table": (lambda flights: flights.to_table().to_stream(), CANCELLED),
     "count": (lambda flights: flights.group_by(lambda flight: "JFK").count().to_stream(), b"1"),
     "rows": (lambda flights: flights.to_table().group_by(lambda flight: "JFK").count().to_stream(), b"1"),
-    "join": (lambda flights: flights.join(flights.repartition(), lambda one, other: 1, within="1s"), b"1"),
+    "join": (lambda flights: flights.join(flights.repartition(), lambda one, other: 1, within="1s", grace="0s"), b"1"),
 }
 
 
@@ -69,7 +69,7 @@ async def test_a_declared_topic_takes_it_only_if_it_has_its_type(out_type: Any, 
 
 async def test_a_late_value_with_nan_comes_to_the_topic_for_late_records() -> None:
     app = RedBroker(application_id="test", num_partitions=1)
-    app.stream("flights").group_by_key().windowed_by(tumbling("1m"), late="late").count()
+    app.stream("flights").group_by_key().windowed_by(tumbling("1m", grace="0s"), late="late").count()
     async with app.test() as t:
         for time_ms in 600_000, 0:
             await app.send_bytes("flights", CANCELLED, key=b"N1", timestamp_ms=time_ms)
@@ -132,7 +132,9 @@ RESULTS: dict[str, tuple[Callable[[Any], Any], bytes]] = {
     "map": (lambda trips: trips.map(copy_trip), WITH_NULLS),
     "stored": (lambda trips: trips.map(copy_trip).repartition().to_table().to_stream(), WITH_NULLS),
     "join": (
-        lambda trips: trips.join(trips.repartition(), lambda trip, other: {"trip": trip}, within="1s").repartition(),
+        lambda trips: trips.join(
+            trips.repartition(), lambda trip, other: {"trip": trip}, within="1s", grace="0s"
+        ).repartition(),
         b'{"trip":%b}' % WITH_NULLS,
     ),
     "top": (lambda trips: trips.group_by_key().top(1, lambda trip: 1).to_stream(), b"[%b]" % WITH_NULLS),
@@ -174,7 +176,7 @@ async def test_the_type_of_a_topic_must_allow_null(
 
 async def test_a_late_result_has_null_for_nan() -> None:
     app = RedBroker(application_id="test", num_partitions=1)
-    app.stream("flights").map(copy).group_by_key().windowed_by(tumbling("1m"), late="late").count()
+    app.stream("flights").map(copy).group_by_key().windowed_by(tumbling("1m", grace="0s"), late="late").count()
     async with app.test() as t:
         for time_ms in 600_000, 0:
             await app.send_bytes("flights", NESTED, key=b"N1", timestamp_ms=time_ms)

@@ -70,8 +70,8 @@ async def test_a_reader_uses_its_own_classes(valkey: Server, key: Any, is_topic_
     routes = app.stream("routes", key=key_type, value=Route, partitions=2)
     grouped = routes.group_by_key() if is_topic_key else routes.group_by(lambda key, route: key)
     grouped.reduce(lambda first, route: first, store="plain")
-    grouped.windowed_by(session("1h")).reduce(lambda first, route: first, store="sessions")
-    days = grouped.windowed_by(tumbling("1d")).reduce(lambda first, route: first, store="days")
+    grouped.windowed_by(session("1h", grace="0s")).reduce(lambda first, route: first, store="sessions")
+    days = grouped.windowed_by(tumbling("1d", grace="0s")).reduce(lambda first, route: first, store="days")
     days.to_stream().to_table(store="day-table")
     route = Route("EWR", "SFO")
     async with app, RedBroker(valkey.url, application_id="keys") as reader:

@@ -76,7 +76,7 @@ async def test_only_state_keeps_a_uuid_so_keys_stay_plain_json(app: RedBroker) -
 
 async def test_topics_get_stored_tuples_as_lists(app: RedBroker) -> None:
     app.topic("lists", value=list)
-    windows = app.stream("in", partitions=1).group_by_key().windowed_by(tumbling("1s")).final()
+    windows = app.stream("in", partitions=1).group_by_key().windowed_by(tumbling("1s", grace="0s")).final()
     pairs = windows.aggregate(tuple, lambda value, before: (*before, (value, 1)))
     pairs.to("lists")
     pairs.to("any")
