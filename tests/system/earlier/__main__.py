@@ -14,7 +14,7 @@ import venv
 from pathlib import Path
 
 from tests.system.earlier.evidence import Evidence, check_code, check_package
-from tests.system.earlier.releases import DESELECTED, EDITS, LAST_RELEASE, TESTS
+from tests.system.earlier.releases import DESELECTED, EDITS, LAST_RELEASE, TESTS, UPGRADE_STEPS
 from tests.system.faults.versions import find_commit, git
 
 ADDITIONS = Path(__file__).with_name("additions")
@@ -24,8 +24,16 @@ raise SystemExit(distribution({name!r}).entry_points[{name!r}].load()())
 """
 
 
+def replace_strings(path: Path, replacements: dict[str, str]) -> None:
+    """Rewrite a file with each key of `replacements` replaced by its value."""
+    source = path.read_text()
+    for old, new in replacements.items():
+        source = source.replace(old, new)
+    path.write_text(source)
+
+
 def unpack(tree: Path) -> None:
-    """Write the files of the release, except its package, into `tree`, and adapt its tests."""
+    """Write the files of the release, except its package, into `tree`, and adapt them."""
     archive = git("archive", find_commit(LAST_RELEASE), "--", ".", ":(exclude)redbroker")
     archive.check_returncode()
     tree.mkdir(parents=True)
@@ -33,10 +41,9 @@ def unpack(tree: Path) -> None:
     for path in tree.glob("tests/**/*.py"):
         if path.parent == tree / "tests/system/earlier":  # the release's own list of edits
             continue
-        source = path.read_text()
-        for old, new in EDITS.items():
-            source = source.replace(old, new)
-        path.write_text(source)
+        replace_strings(path, EDITS)
+    for path in [tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("examples/**/*.py")]:
+        replace_strings(path, UPGRADE_STEPS)
     shutil.copytree(ADDITIONS, tree / "additions", ignore=shutil.ignore_patterns("__pycache__"))
 
 

@@ -71,7 +71,16 @@ EDITS = {
     "self.client_id, **fields))": "self.client_id, **fields), BROKER_EXTENSIONS.apis)",
     "self._frames.get())[4:])": "self._frames.get())[4:], BROKER_EXTENSIONS.apis)",
 }
-"""Strings that are replaced in the folder `tests` of the release. Its examples and its manual are never edited.
+"""Strings that are replaced in the folder `tests` of the release.
 
 A name that the manual shows does not belong here. A check may change only by an upgrade step of CHANGELOG.md.
 """
+
+UPGRADE_STEPS = {
+    # Windows and joins of streams need `grace=`.
+    'windowed_by(tumbling("1d"))': 'windowed_by(tumbling("1d", grace="0s"))',
+    'windowed_by(tumbling("1h"),': 'windowed_by(tumbling("1h", grace="0s"),',
+    'windowed_by(hopping("1h", "5m"))': 'windowed_by(hopping("1h", "5m", grace="0s"))',
+    'within="10m", idle=': 'within="10m", grace="0s", idle=',
+}
+"""Strings that are replaced in the manual and the examples of the release. Each is an upgrade step of CHANGELOG.md."""
