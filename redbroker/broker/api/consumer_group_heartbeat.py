@@ -13,6 +13,7 @@
 * For an unknown group, a heartbeat with an epoch above 0 is UNKNOWN_MEMBER_ID, so that clients join again. After
   Kafka's GROUP_ID_NOT_FOUND, they would give up.
 * `label` is RedBroker's own field: see engine/rules/member_label.py. Brokers that do not know its tag skip it.
+* So is `owes_topics`, which handlers and streams send: see engine/janitor/owed.py.
 * So is `reconciling`: the member's assignment is not complete yet. Only a client that asks gets it, because some
   decoders raise on an unknown tag.
 * v1 adds SubscribedTopicRegex, and the client creates the member id. In v0, the coordinator does.
@@ -59,6 +60,7 @@ API = api(
             pid                  i32    0+
             handler              str    0+
         asks_if_reconciling      bool   0+  #21059
+        owes_topics              bool   0+  #21060
     """,
     response="""
         throttle_time_ms         i32    0+
@@ -142,6 +144,7 @@ def build_heartbeat_event(request: Any, ctx: RequestContext) -> ConsumerHeartbea
         client_host=ctx.session.host,
         principal=ctx.session.principal if ctx.broker.authorizer.rules is not None else "",
         label=parse_label(request),
+        owes_topics=request.owes_topics,
     )
 
 

@@ -29,6 +29,7 @@ from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.rules.assigned_group import HeartbeatResponse
 from redbroker.engine.rules.assignors import NO_PARTITIONS, Partitions
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
+from redbroker.engine.rules.member_label import is_generated
 from redbroker.engine.rules.reconciliation import LEAVE, LEAVE_STATIC
 
 if TYPE_CHECKING:
@@ -99,6 +100,8 @@ class Membership:
         self._ids_to_remove = ids_to_remove
         self._assignor = config.group_remote_assignor or default_assignor
         self._label = label
+        # Only handlers and streams have a label. Nobody comes back for the records of a name that was generated.
+        self._owes_topics = label is not None and not is_generated(self.group, pid=label.pid)
         self.member_id = str(uuid4())
         self.epoch = 0  # 0: not a member yet, so the next heartbeat joins
         self.owned: Partitions = NO_PARTITIONS  # what this member reads now
@@ -364,6 +367,7 @@ class Membership:
             client_id=config.client_id,
             client_host=socket.gethostname(),
             label=self._label if is_joining else None,
+            owes_topics=self._owes_topics and sends_all_fields,
         )
 
     def _warn_if_session_overdue(self) -> bool:

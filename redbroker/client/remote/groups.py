@@ -102,6 +102,7 @@ class RemoteGroups:
                 server_assignor=heartbeat.assignor,
                 topic_partitions=None if heartbeat.owned is None else _group_by_topic(heartbeat.owned),
                 label=None if heartbeat.label is None else heartbeat.label._asdict(),
+                owes_topics=heartbeat.owes_topics,
                 asks_if_reconciling=True,  # only workers answer: whether the member still waits for partitions
             )
             if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:

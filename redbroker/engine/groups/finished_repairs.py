@@ -33,12 +33,12 @@ async def delete_finished_repairs(
         topic = topics.get(partition.topic)
         is_selected = partitions is None or partition in partitions
         if topic and is_selected and commit.offset > 0 and is_rerun_topic(topic.name, group, topics.all()):
-            end_offset = await _find_finished_end(log, topic, partition.partition, commit)
+            end_offset = await find_finished_end(log, topic, partition.partition, commit)
             [result] = await log.trim([(topic, partition.partition, end_offset)])
             value_or_raise(result)
 
 
-async def _find_finished_end(log: Log, topic: Topic, partition: int, commit: Committed) -> int:
+async def find_finished_end(log: Log, topic: Topic, partition: int, commit: Committed) -> int:
     """Return the committed offset, or less if a failover has truncated the log: what was appended since is not done."""
     [bounds] = await log.bounds([(topic, partition)])
     end_offset = min(commit.offset, value_or_raise(bounds).high_watermark)

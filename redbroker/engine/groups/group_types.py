@@ -162,6 +162,11 @@ def is_subscribed(group: Group, topic: str) -> bool:
     return GROUP_TYPES[group.type].subscribed(group, topic)
 
 
+def get_owed_topics(group: Group | None) -> frozenset[str]:
+    """Return the topics that handlers or streams of a group have subscribed to. It may have left some since."""
+    return group.owed_topics if isinstance(group, consumer_group.ConsumerGroup) else frozenset()
+
+
 # --- topics that a group has left: see engine/rules/topic_readers.py --------------------------------------------------
 
 WITH_READERS = (classic_group.ClassicGroup, consumer_group.ConsumerGroup)

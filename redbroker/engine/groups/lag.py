@@ -5,7 +5,8 @@ or the committed record is deleted, it counts from the log start offset. Kafka's
 and aborted records, which consumers never receive. So a group that has read everything can have a lag there, but not
 here.
 
-A group reads every partition of a topic if it has committed in the topic, or if a member has a partition of it.
+A group reads every partition of a topic if it has committed in the topic, if a member has a partition of it, or if it
+owes the topic (`owed_topics.py`).
 A group without members also reads its retry topics: records can be sent there while its service is stopped.
 A renamed group has no lag in a topic that its new name reads, unless one of its own members has the partition again.
 
@@ -26,7 +27,7 @@ from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_t
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.due import NO_EVIDENCE, decide_due
 from redbroker.engine.groups.due_evidence import EvidenceLoader
-from redbroker.engine.groups.group_types import find_partition_owners
+from redbroker.engine.groups.group_types import find_partition_owners, get_owed_topics
 from redbroker.engine.groups.lag_types import Backlog as Backlog
 from redbroker.engine.groups.lag_types import GroupLag as GroupLag
 from redbroker.engine.groups.lag_types import Lag as Lag
@@ -207,7 +208,7 @@ class Lags:
             committed = await self._offsets.fetch(name)
             owners = find_partition_owners(group) if group else {}
             assigned = [parse_partition_field(field.encode()) for field in owners]
-            topic_names = {partition.topic for partition in (*committed, *assigned)}
+            topic_names = {partition.topic for partition in (*committed, *assigned)} | get_owed_topics(group)
             # Records can be sent to the retry topics of a stopped group, although it has never committed there.
             if group and not group.members:
                 topic_names.update(_list_retry_topics(topic_names, name, self._topics.all()))

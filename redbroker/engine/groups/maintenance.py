@@ -22,13 +22,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.base.background import TaskSet
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.periodic import repeat_after, shorten_to_tick
+from redbroker.base.retry_topics import RETRY_TOPIC
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.groups.group_list import encode_summary
-from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
+from redbroker.engine.groups.group_types import GROUP_TYPES, get_owed_topics, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
+from redbroker.engine.groups.owed_topics import find_owed_topics, remove_owed_topics
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.metadata.workers import KEYS_AT_ONCE
 from redbroker.engine.pauses import LONG_S
@@ -38,9 +40,11 @@ from redbroker.engine.rules.group import EMPTY, READING_PROTOCOLS, Expire, Tick
 if TYPE_CHECKING:
     from redbroker.engine.groups.deleted_unread import DueCounter
     from redbroker.engine.groups.groups import Groups
-    from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.groups.lag import Lags
+    from redbroker.engine.groups.offsets import Offsets, StoredEntry
     from redbroker.engine.metadata.rendezvous import Worker
     from redbroker.engine.metadata.workers import Workers
+    from redbroker.engine.rules.group import Group
     from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
@@ -176,12 +180,14 @@ class Maintenance:
         workers: Workers,
         settings: Settings,
         on_expired: Callable[[str, Collection[str]], Awaitable[None]],
+        lags: Lags,
         build_counter: Callable[[], DueCounter | None] = lambda: None,
     ) -> None:
         self._on_expired = on_expired
         self.build_counter = build_counter
         self._groups = groups
         self._offsets = offsets
+        self._lags = lags
         self._workers = workers
         self._settings = settings
         self._loop = asyncio.get_running_loop()
@@ -473,7 +479,7 @@ class Maintenance:
 
         The offsets of a group expire `offsets_retention_minutes` after it became empty. For consumers that assign
         partitions themselves, and for topics that no member reads, the time of the commit counts. The offsets of
-        deleted topics expire at once.
+        deleted topics expire at once. Those of topics that the group owes, and of its retries, never do.
         """
         group, version = await self._groups.get_versioned(name)
         if version != status.version:
@@ -487,30 +493,43 @@ class Maintenance:
             if not are_subscriptions_known:
                 return  # the members may read any of the topics
 
-        expired_entries = []  # alternating: field, entry
-        for field, entry, committed in entries:
-            last_used_ms = committed.commit_ms
+        old_entries = []
+        for stored in entries:
+            last_used_ms = stored.committed.commit_ms
             if is_empty and has_protocol:  # it has had members, and is empty since `status.since_ms`
                 last_used_ms = max(last_used_ms, status.since_ms)
-            is_unread = group is None or is_empty or not is_subscribed(group, parse_partition_field(field).topic)
-            is_topic_deleted = committed is NO_COMMIT
-            if is_topic_deleted or (last_used_ms <= cutoff_ms and is_unread):
-                expired_entries += [field, entry]
-        expired_count = len(expired_entries) // 2
+            is_unread = group is None or is_empty or not is_subscribed(group, stored.topic)
+            if stored.committed is NO_COMMIT or (last_used_ms <= cutoff_ms and is_unread):
+                old_entries.append(stored)
+        if entries and not old_entries:
+            return
+        owed_topics = await self._load_owed_topics(name, group)
+        expired_entries = [stored for stored in old_entries if not _must_stay(stored, owed_topics)]
         if expired_entries:
             await self._expire_offsets(name, version, expired_entries)
 
         has_deadline = group is not None and group.next_deadline_ms is not None
-        if is_empty and not has_deadline and status.state in ("", EMPTY) and expired_count == len(entries):
+        needs_nothing = len(expired_entries) == len(entries) and not owed_topics
+        if is_empty and not has_deadline and status.state in ("", EMPTY) and needs_nothing:
             await self._groups.delete_unused(name, version)
+        else:  # without its offsets, the group would owe all records of a topic that it has left
+            await remove_owed_topics(self._groups, name, {stored.topic for stored in expired_entries} - owed_topics)
 
-    async def _expire_offsets(self, name: str, version: bytes, fields_and_entries: Sequence[bytes]) -> None:
+    async def _load_owed_topics(self, name: str, group: Group | None) -> set[str]:
+        """Return the topics that the handlers or streams of a group still have to handle."""
+        if not get_owed_topics(group):
+            return set()
+        [group_lag] = await self._lags.read([name])
+        return find_owed_topics(value_or_raise(group_lag))
+
+    async def _expire_offsets(self, name: str, version: bytes, entries: Sequence[StoredEntry]) -> None:
         """Delete expired offsets, and store how many records still waited for the group after them.
 
         The lag ends with the offsets, so this count is what shows the loss later. Nothing is deleted if the group no
         longer has this `version`, and an offset stays if it was committed again.
         """
-        partitions = {parse_partition_field(field) for field in fields_and_entries[::2]}
+        partitions = {parse_partition_field(stored.field) for stored in entries}
+        fields_and_entries = [part for stored in entries for part in (stored.field, stored.entry)]
         counter = self.build_counter()
         due_ranges = await counter.count_due(name, partitions) if counter else {}
         deleted_count = await self._offsets.delete_unchanged(name, version, fields_and_entries)
@@ -519,3 +538,10 @@ class Maintenance:
         if counter and deleted_count == len(partitions):  # otherwise a consumer has just come back
             for partition, due in due_ranges.items():
                 await counter.store(partition, [due], due.end)
+
+
+def _must_stay(stored: StoredEntry, owed_topics: Collection[str]) -> bool:
+    """Return whether an offset is in a topic that its group owes, or in a retry topic of a group that owes any."""
+    if stored.committed is NO_COMMIT or not owed_topics:
+        return False
+    return stored.topic in owed_topics or RETRY_TOPIC.fullmatch(stored.topic) is not None

@@ -14,6 +14,7 @@ import orjson
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
 from redbroker.base.types import TopicPartition, check_group_id
 from redbroker.engine.groups.group_types import is_subscribed
+from redbroker.engine.groups.owed_topics import remove_owed_topics
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.rules.group import READING_PROTOCOLS
 
@@ -64,6 +65,10 @@ class StoredEntry(NamedTuple):
     field: bytes
     entry: bytes
     committed: Committed
+
+    @property
+    def topic(self) -> str:
+        return parse_partition_field(self.field).topic
 
 
 class Offsets:
@@ -220,8 +225,10 @@ class Offsets:
             # `delete_unchanged` returns -1 if the group has changed since it was loaded. Then try again.
             if not fields_and_entries or await self.delete_unchanged(name, version, fields_and_entries) >= 0:
                 remaining_topics = {partition.topic for partition in await self.fetch(name)}
-                # Where the group has no offset left, also delete the counts of the records that it has lost unread.
-                await self._groups.after_forgetting(name, topics - subscribed - remaining_topics)
+                # Where the group has no offset left, it owes nothing, and the counts of what it has lost unread end.
+                forgotten_topics = topics - subscribed - remaining_topics
+                await remove_owed_topics(self._groups, name, forgotten_topics)
+                await self._groups.after_forgetting(name, forgotten_topics)
                 return [
                     subscribed_error(partition.topic) if partition.topic in subscribed else None
                     for partition in partitions

@@ -16,6 +16,7 @@ import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.engine.groups.owed_topics import hand_over_owed_topics
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.rules import classic_group, reservation
 from redbroker.engine.rules.assigned_group import AssignedGroup
@@ -143,6 +144,7 @@ class Renames:
     async def store_link(self, old: str, new: str, topic: str, *, since_ms: int) -> None:
         """Store that `new` continues for `old` in one topic, as the option `formerly=` asks."""
         await self._require_room()
+        await hand_over_owed_topics(self._groups, old, new, [topic])
         value = orjson.dumps({"from": old, "to": new, "topic": topic, "since_ms": since_ms})
         await self._storage.call(self._key, "HSET", self._key, _format_link_field(old, topic), value)
         await self._delete_link(new, topic)  # a group can get an earlier name back
@@ -164,9 +166,11 @@ class Renames:
                 ErrorCode.INVALID_REQUEST, f"Group {new} lacks the offsets of {old}. Fix: rename it again."
             )
         await self._require_room()
+        topics = {partition.topic for partition in offsets}
+        await hand_over_owed_topics(self._groups, old, new, topics)
         await self._store_entry(old, _Entry(new, offsets, _get_epoch(await self._groups.get(old))))
         await self._storage.call(self._key, "HDEL", self._key, new)  # a group can get an earlier name back
-        for topic in {partition.topic for partition in offsets}:
+        for topic in topics:
             await self._delete_link(new, topic)
 
     async def forget_ended(self) -> int:

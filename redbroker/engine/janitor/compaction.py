@@ -180,6 +180,7 @@ class Compaction:
         self._clean_tombstones = 0
         self._max_timestamp_kept = False
         self._ends_wait = False
+        self._has_swapped = False
         self._renewed_s = 0.0
 
     async def run(self) -> bool:
@@ -224,7 +225,7 @@ class Compaction:
         )
         end_offset, has_more_keys = await self._read_keys(first_dirty, end_offset_max)
         self._expired_tombstones_end = self._find_expired_tombstones_end()
-        if end_offset <= first_dirty and not self._expired_tombstones_end:
+        if end_offset <= first_dirty and not self._has_work_in_clean_part():
             return False
         end_offset = max(end_offset, first_dirty)
         # Each value is the newest offset of a key, shifted left by one bit that marks a tombstone.
@@ -246,8 +247,13 @@ class Compaction:
         # With this, the swap lets the wait of dirty records for `segment.ms` begin again.
         self._ends_wait = self._is_overdue and not has_more_keys
         await self._swap(end_offset)
+        self._has_swapped = True
         self._stats.compactions += 1
         return has_more_keys
+
+    def _has_work_in_clean_part(self) -> bool:
+        """Return whether records may go that an earlier compaction has kept."""
+        return self._expired_tombstones_end > 0
 
     @property
     def _is_overdue(self) -> bool:

@@ -3,6 +3,7 @@
 If no worker runs, one elected process does it for all partitions (`election.py`).
 
     retention    by age every `retention_check_ms`, by size every `retention_bytes_check_ms` (`retention.py`)
+    thinning     after the retention by age, where owed records have stopped it (`thinning.py`)
     compaction   every log.cleaner.backoff.ms, the dirtiest partition first, one at a time, under a lease
                  (`compaction.py`)
 
@@ -23,11 +24,13 @@ from redbroker.engine.janitor.compaction import Compaction, parse_horizons
 from redbroker.engine.janitor.intervals import Intervals
 from redbroker.engine.janitor.retention import Retention
 from redbroker.engine.janitor.stats import JanitorStats
+from redbroker.engine.janitor.thinning import Thinning, find_due_start
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
-    from redbroker.engine.janitor.retention import BucketRetention
+    from redbroker.engine.janitor.owed import Holds, OwedRecords
+    from redbroker.engine.janitor.retention import BucketRetention, Held
     from redbroker.engine.janitor.unread import UnreadCounter
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
@@ -40,6 +43,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 COSTLY_WAIT_MS = 7 * 86_400_000
 """How long a few dirty records of a large partition wait, even if `segment.ms` is shorter. It is its default."""
+THINNING_S = 60.0
+"""After so long, a round of retention begins no further thinning."""
 
 
 class DirtyState(NamedTuple):
@@ -93,6 +98,7 @@ class Janitor:
         settings: Settings,
         pressure: Pressure,
         open_counter: Callable[[], Awaitable[UnreadCounter | None]],
+        open_owed: Callable[[], Awaitable[OwedRecords | None]],
         get_queue_cleaner: Callable[[], QueueCleaner],
         create_bucket_retention: Callable[[], BucketRetention],
     ) -> None:
@@ -121,6 +127,7 @@ class Janitor:
             create_bucket_retention=create_bucket_retention,
             on_error=lambda error: self.on_error(error),
             open_counter=open_counter,
+            open_owed=open_owed,
         )
 
     async def trim_regularly(self) -> None:
@@ -174,7 +181,9 @@ class Janitor:
 
     async def trim(self) -> None:
         """Run retention once, by age and by size, and delete finished jobs and their unique keys."""
-        await self.retention.run(await self.list_led_partitions())
+        partitions = await self.list_led_partitions()
+        await self.retention.run(partitions)
+        await self._thin_held(partitions)
         now_ms = int(time.time() * 1000)
         find_keep_rule = self._topics.configs.find_queue_retention
         for partition in await self.list_led_partitions(lambda topic: find_keep_rule(topic.name) is not None):
@@ -186,6 +195,52 @@ class Janitor:
             except KafkaError as error:
                 log.debug("%s: finished jobs will be deleted later: %s", partition.name, error)
                 self.on_error(error)
+
+    async def _thin_held(self, led_partitions: list[Partition]) -> None:
+        """Thin the partitions whose retention is held back, where that is due. Leave the rest after `THINNING_S`."""
+        held = self.retention.held
+        for partition in held.keys() - set(led_partitions):
+            del held[partition]
+        deadline_s = self._now_s() + THINNING_S
+        for partition, held_records in list(held.items()):
+            if self._now_s() > deadline_s:
+                return
+            try:
+                await self._thin_if_due(partition, held_records)
+            except KafkaError as error:
+                self.stats.compactions_failed += 1
+                self.on_error(error)
+                log.warning("%s keeps expired records for now; the next round tries again: %s", partition.name, error)
+
+    async def _thin_if_due(self, partition: Partition, held: Held) -> None:
+        """Thin a partition if that is worth its cost, and store what the groups without a hold have missed by that."""
+        is_full = self._pressure.get_rejection(partition.keys.log) is not None
+        start = await find_due_start(self._storage, partition, held, now_ms=int(time.time() * 1000), is_full=is_full)
+        if start is None:
+            return
+        counter = await self.retention.open_counter()
+        unread_ranges = await counter.count(partition, start, held.expired_end) if counter else []
+        thinning = self._build_thinning(partition, held, self._settings)
+        await thinning.run()
+        if counter and thinning.has_removed:
+            # The owed records are still there, so each count is an upper limit.
+            missed = [unread._replace(is_exact=False) for unread in unread_ranges if unread.group not in held.holds]
+            await counter.store(partition, missed, held.expired_end)
+
+    def _build_thinning(self, partition: Partition, held: Held, settings: Settings) -> Thinning:
+        async def load_holds() -> Holds:
+            owed = await self.retention.open_owed()
+            return await owed.load_holds(partition, held.expired_end) if owed else {}
+
+        return Thinning(
+            self._storage,
+            self._partitions,
+            partition,
+            settings,
+            self.stats,
+            expired_end=held.expired_end,
+            load_holds=load_holds,
+        )
 
     async def trim_by_size(self) -> None:
         """Run retention once for the partitions with a `retention.bytes`."""
@@ -260,7 +315,7 @@ class Janitor:
             settings = settings.model_copy(update={"compaction_keys_bytes_max": int(keys_bytes)})
         try:
             # `run` returns True if not all keys fitted into memory, so that another compaction must follow.
-            while await Compaction(self._storage, self._partitions, partition, settings, self.stats).run():
+            while await self._build_compaction(partition, settings).run():
                 pass
         except KafkaError as error:
             self.stats.compactions_failed += 1
@@ -268,3 +323,9 @@ class Janitor:
             log.warning("%s could not be compacted; the next round tries again: %s", partition.name, error)
             return False
         return True
+
+    def _build_compaction(self, partition: Partition, settings: Settings) -> Compaction:
+        """Return a compaction. If the retention of the partition is held back, it also thins while it rewrites."""
+        if held := self.retention.held.get(partition):
+            return self._build_thinning(partition, held, settings)
+        return Compaction(self._storage, self._partitions, partition, settings, self.stats)

@@ -6,7 +6,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.retry_topics import RETRY_TOPIC, list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.group_list import ListedGroup
-from redbroker.engine.groups.group_types import is_subscribed
+from redbroker.engine.groups.group_types import get_owed_topics, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.rules.group import EMPTY
@@ -121,6 +121,17 @@ class OtherGroups:
         groups_with_members = await self._load_groups(names_with_members, on_error)
         commits = await self._load_commits([group.name for group in groups], on_error)
         return ConsumerGroups(groups_with_members, commits)
+
+    async def load_owing_groups(self) -> dict[str, list[str]]:
+        """Return, by topic, the groups whose handlers or streams have subscribed to it. Raises KafkaError."""
+        summaries = await self._groups.group_list.read()
+        listed_groups = [ListedGroup.from_summary(name, summary) for name, summary in summaries.items()]
+        names = [group.name for group in listed_groups if group.type != "share"]  # the other types can be outdated
+        groups_by_topic: dict[str, list[str]] = {}
+        for name, group in (await self._load_groups(names, on_error=value_or_raise)).items():
+            for topic in get_owed_topics(group):
+                groups_by_topic.setdefault(topic, []).append(name)
+        return groups_by_topic
 
     async def _load_groups(self, names: list[str], on_error: Callable[[KafkaError], object]) -> dict[str, Group]:
         """Load these groups. Redis sends only those that have changed since this process last loaded them."""

@@ -19,7 +19,7 @@
 --
 -- KEYS     log state epochs times aborted janitor compacted compacted_times objects
 -- ARGV     topic_id retention_ms:int retention_bytes:int scan_max:int entries_max:int bytes_max:int
--- ARGV     replicas:int watermark_epoch:int watermark:int start_max:int
+-- ARGV     replicas:int watermark_epoch:int watermark:int start_max:int owed_from:int
 -- RETURNS  log_start removed removed_bytes more held copied expired_end
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock expired trim_to high_watermark
@@ -35,7 +35,7 @@ end
 local partition = {next = log_end, start = log_start, written = written, trimmed = trimmed, batches = batches,
   time = largest_time, untimed = stored_untimed}
 local new_start, may_have_more, untimed =
-  find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
+  find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max, owed_from)
 
 if redis.call('EXISTS', compacted) == 1 and tonumber(redis.call('HGET', janitor, 'until') or 0) < clock() then
   redis.call('UNLINK', compacted, compacted_times, janitor)

@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.settings.config import DEFAULTS, Settings
-from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, CLUSTER_RULE_CONFIGS, GROUP_CONFIGS, RULES
+from redbroker.settings.kafka_configs.tables import (
+    BROKER_CONFIGS,
+    CLUSTER_RULE_CONFIGS,
+    GROUP_CONFIGS,
+    RULES,
+    TOPIC_CONFIGS,
+)
 from redbroker.settings.kafka_configs.values import (
     keep_readable_configs,
     parse_broker_config,
@@ -25,6 +31,7 @@ from redbroker.settings.kafka_configs.values import (
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
     from redbroker.engine.metadata.durability import Durability
+    from redbroker.engine.metadata.topic import Topic
 
 BROKER_CONFIGS_MAX = 1_000
 NO_CONFIGS: Mapping[str, str] = {}
@@ -114,6 +121,15 @@ class Configs:
     def client_creates_topics(self) -> bool:
         """Whether the SDK creates a topic when it first uses it. As in Kafka, client and cluster must both allow it."""
         return self.own_settings.auto_create_topics and self._settings.auto_create_topics
+
+    @property
+    def has_retention(self) -> bool:
+        """Whether somebody has set the retention time of the cluster, as log.retention.ms or a synonym."""
+        return any(synonym.name in self.broker for synonym in TOPIC_CONFIGS["retention.ms"].synonyms)
+
+    def has_default_retention(self, topic: Topic) -> bool:
+        """Return whether nobody has set the age at which a topic's records are deleted. Then owed records stay."""
+        return "retention.ms" not in topic.configs and not self.has_retention
 
     def groups(self) -> list[str]:
         """Return the names of the groups that have configs, sorted."""

@@ -13,6 +13,7 @@ from redbroker.engine.keys import MetaKeys
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.engine.janitor.owed import OwedRecords
     from redbroker.engine.janitor.unread import UnreadCounter
     from redbroker.engine.lifetime import Task
 
@@ -35,6 +36,7 @@ class Maintaining:
             settings=engine.settings,
             pressure=engine.pressure,
             open_counter=self._open_unread_counter,
+            open_owed=self._open_owed_records,
             get_queue_cleaner=partial(engine.extensions.get_queue_cleaner, engine),
             create_bucket_retention=partial(engine.extensions.create_bucket_retention, engine),
         )
@@ -82,16 +84,19 @@ class Maintaining:
             await engine.reading.group_maintenance.check_unwatched(self.janitor.on_error)
 
     async def _open_unread_counter(self) -> UnreadCounter | None:
-        """Return a counter of the unread records that retention deletes, or None if there can be none.
+        """Return a counter of the unread records that retention deletes, or None if there can be none."""
+        return self._engine.reading.build_unread_counter() if await self._may_have_open_work() else None
 
-        That is so without groups and dead-letter topics. A process that only sends then need not build the parts for
-        groups.
-        """
-        with contextlib.suppress(KafkaError):  # the counter tries again, and logs its error
+    async def _open_owed_records(self) -> OwedRecords | None:
+        """Return what finds the records that retention must keep, or None if there can be none."""
+        return self._engine.reading.build_owed_records() if await self._may_have_open_work() else None
+
+    async def _may_have_open_work(self) -> bool:
+        """Return False without groups and dead-letter topics. Then a sender need not build the parts for groups."""
+        with contextlib.suppress(KafkaError):  # the caller meets the error again, and reports it
             # Dead letters can outlast the last group.
-            if not await self._has_groups() and not any(map(USUAL_DEAD_LETTER_TOPIC.search, self._engine.topics.all())):
-                return None
-        return self._engine.reading.build_unread_counter()
+            return await self._has_groups() or any(map(USUAL_DEAD_LETTER_TOPIC.search, self._engine.topics.all()))
+        return True
 
     async def _has_groups(self) -> bool:
         """Return whether any group exists. Otherwise a sender need not build the parts for groups."""

@@ -17,6 +17,7 @@ from redbroker.engine.groups.presence import Presence
 from redbroker.engine.groups.renames import Renames
 from redbroker.engine.groups.share_offsets import ShareOffsets
 from redbroker.engine.janitor.other_groups import OtherGroups
+from redbroker.engine.janitor.owed import OwedRecords
 from redbroker.engine.janitor.unread import UnreadCounter
 from redbroker.engine.redis.routing.presence import RedisPresenceLink
 from redbroker.engine.redis.storage import RedisStorage
@@ -77,6 +78,18 @@ class Reading:
             lags=self.lags,
             deleted_unread=self.deleted_unread,
             key_prefix=self._engine.settings.key_prefix,
+        )
+
+    def build_owed_records(self) -> OwedRecords:
+        """Return what finds the owed records for one round of retention."""
+        return OwedRecords(
+            logs=self._engine.log,
+            topics=self._engine.topics,
+            groups=self.groups,
+            offsets=self.offsets,
+            positions=self.positions,
+            other_groups=self.other_groups,
+            lags=self.lags,
         )
 
     def _build_cancellations(self) -> Cancellations:
@@ -147,6 +160,7 @@ class Reading:
             engine.workers,
             engine.settings,
             on_expired=partial(abort_member_transactions, self.transactions),
+            lags=self.lags,
             build_counter=self.build_unread_counter,
         )
         self.presence = Presence(

@@ -20,7 +20,7 @@ INVALID_REGULAR_EXPRESSION, and GROUP_ID_NOT_FOUND if a classic group cannot be 
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.rules.assigned_group import (
@@ -73,7 +73,7 @@ class ConsumerHeartbeat(TypedEvent):
     A field that is None, or a rebalance timeout of -1, has not changed since the last heartbeat. An empty `pattern`
     means that the member has none. `owned` are the partitions that the member reads now. `principal` is empty without
     ACLs. If `session_timeout_ms` is 0, that of the group applies. Only members in the SDK can have their own.
-    `label` is read only when the member joins.
+    `label` is read only when the member joins. With `owes_topics`, the group must handle all records of `topics`.
     """
 
     group_type = "consumer"
@@ -92,6 +92,7 @@ class ConsumerHeartbeat(TypedEvent):
     client_host: str = ""
     principal: str = ""
     label: MemberLabel | None = None
+    owes_topics: bool = False
 
     @property
     def only_renews_session(self) -> bool:
@@ -115,7 +116,18 @@ class ConsumerHeartbeat(TypedEvent):
         return self.member_epoch == JOIN or has_all_fields
 
 
-Event = ConsumerHeartbeat | Reserve | Refresh | Expire | Tick
+@dataclass(frozen=True, slots=True)
+class ChangeOwedTopics(TypedEvent):
+    """The event that changes `ConsumerGroup.owed_topics` without a member, as for a rename."""
+
+    group_type = "consumer"
+
+    added: frozenset[str] = frozenset()
+    removed: frozenset[str] = frozenset()
+    member_epoch: ClassVar[int] = JOIN  # like a join, it converts a classic group
+
+
+Event = ConsumerHeartbeat | ChangeOwedTopics | Reserve | Refresh | Expire | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,11 +136,15 @@ class ConsumerGroup(AssignedGroup):
 
     `handlers` has the service and the handler of the last subscription that has joined for each topic. It outlives the
     members, so that a service can find the group that it had before its name was changed.
+
+    `owed_topics` are those that its handlers or streams have subscribed to. They outlive the members, too: the default
+    retention keeps what the group has not handled there (`janitor/owed.py`), and its offsets do not expire.
     """
 
     assignor: str = DEFAULT_ASSIGNOR
     handlers: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     readers: TopicReaders = field(default_factory=dict)
+    owed_topics: frozenset[str] = frozenset()
 
     @property
     def type(self) -> str:
@@ -196,6 +212,8 @@ class ConsumerGroup(AssignedGroup):
         value = {"type": self.type, "assignor": self.assignor} | self.common_fields_to_json()
         if self.handlers:
             value["handlers"] = {topic: list(names) for topic, names in self.handlers.items()}
+        if self.owed_topics:
+            value["owed_topics"] = sorted(self.owed_topics)
         return value | readers_to_json(self.readers)
 
 
@@ -204,11 +222,15 @@ def from_json(value: Mapping[str, Any]) -> ConsumerGroup:
     handlers = {topic: (service, handler) for topic, (service, handler, *_) in value.get("handlers", {}).items()}
     readers = readers_from_json(value.get("readers", ()))
     return ConsumerGroup(
-        assignor=value["assignor"], handlers=handlers, readers=readers, **read_common_fields(value, FIELDS)
+        assignor=value["assignor"],
+        handlers=handlers,
+        readers=readers,
+        owed_topics=frozenset(value.get("owed_topics", ())),
+        **read_common_fields(value, FIELDS),
     )
 
 
-FIELDS = ConsumerGroup().to_json().keys() | {"handlers", "readers"}
+FIELDS = ConsumerGroup().to_json().keys() | {"handlers", "readers", "owed_topics"}
 HANDLERS_MAX = 100
 """A group remembers the handlers of so many topics."""
 
@@ -235,12 +257,15 @@ def apply_event(group: Any, event: Event, now_ms: int, settings: Settings, conte
     try:
         match event:
             case ConsumerHeartbeat(member_epoch=epoch) if epoch == JOIN:
-                return join(remember_handler(configured_group, event), event, now_ms, settings, context)
+                joined_group = remember_owed_topics(remember_handler(configured_group, event), event)
+                return join(joined_group, event, now_ms, settings, context)
             case ConsumerHeartbeat(member_epoch=epoch) if epoch < 0:  # LEAVE or LEAVE_STATIC
                 return leave(configured_group, event)
             case ConsumerHeartbeat():
                 member = find_sender(configured_group, event)
-                return apply_heartbeat(configured_group, member, event, now_ms, context)
+                return apply_heartbeat(remember_owed_topics(configured_group, event), member, event, now_ms, context)
+            case ChangeOwedTopics():
+                return Step(change_owed_topics(configured_group, added=event.added, removed=event.removed))
             case Reserve():  # the new name of a renamed group holds partitions here, so that the old name gets none
                 return reserve(configured_group, event, context)
             case Refresh() if group is not None:
@@ -291,6 +316,31 @@ def remember_handler(group: ConsumerGroup, event: ConsumerHeartbeat) -> Consumer
         return group
     handlers = {**group.handlers, event.topics[0]: (event.label.service, event.label.handler)}
     return group if len(handlers) > HANDLERS_MAX else replace(group, handlers=handlers)
+
+
+def remember_owed_topics(group: ConsumerGroup, event: ConsumerHeartbeat) -> ConsumerGroup:
+    """Return the group with the topics that a handler or stream subscribes to, or without those of another client.
+
+    A member with a label but without `owes_topics` changes nothing: it may be a handler of version 0.12.0.
+    """
+    if event.topics is None:
+        return group
+    if event.owes_topics:
+        return change_owed_topics(group, added=frozenset(event.topics))
+    if event.member_epoch == JOIN and event.label is None:
+        return change_owed_topics(group, removed=frozenset(event.topics))
+    return group
+
+
+def change_owed_topics(
+    group: ConsumerGroup, *, added: frozenset[str] = frozenset(), removed: frozenset[str] = frozenset()
+) -> ConsumerGroup:
+    """Return the group with changed `owed_topics`, or the same object. Those that a member of an app reads stay."""
+    removed &= group.owed_topics
+    if removed:
+        removed = removed.difference(*(member.topics for member in group.members.values() if member.label))
+    owed_topics = (group.owed_topics - removed) | added
+    return group if owed_topics == group.owed_topics else replace(group, owed_topics=owed_topics)
 
 
 def replace_static(group: ConsumerGroup, old_member: Member, new_id: str) -> tuple[ConsumerGroup, Member]:

@@ -4,10 +4,13 @@ A member sends it once, when it joins, and the group stores it. No assignment de
 client id, which selects quotas, and not the member id, which has at most 36 characters in a share group.
 """
 
+import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 NAME_CHARACTERS_MAX = 200
+RANDOM_WORD = re.compile(r"[0-9a-f]{8,}|(?=.*[0-9])[0-9a-f]{6,}|(?=.{8})(.*[0-9][a-z]){2}.*")
+"""A word of a UUID, a token or a timestamp."""
 
 
 class MemberLabel(NamedTuple):
@@ -34,6 +37,13 @@ def shorten_name(name: str) -> str:
     if len(name) > NAME_CHARACTERS_MAX:
         name = name[: NAME_CHARACTERS_MAX - 1] + "…"
     return name.encode(errors="replace").decode()
+
+
+def is_generated(group: str, *, pid: int) -> bool:
+    """Return whether the name of a group seems to be made for one process: it has a random word, or the process id."""
+    words = re.findall(r"[a-z0-9]+", group.lower())
+    has_pid = pid >= 100 and str(pid) in words  # a smaller one, as in a container, may as well be a version
+    return has_pid or any(map(RANDOM_WORD.fullmatch, words))
 
 
 def label_to_json(label: MemberLabel, member_id: str) -> list[Any]:

@@ -25,7 +25,7 @@ class TieredRetention:
         self._partitions = partitions
         self._pressure = pressure
 
-    async def delete_expired(self, partition: Partition, *, by_age: bool, start_max: int) -> list[int]:
+    async def delete_expired(self, partition: Partition, *, by_age: bool, start_max: int, owed_from: int) -> list[int]:
         """Delete some expired batches of a partition that has records in the bucket. Return the script's reply.
 
         If Redis fills up, records that the bucket has already are removed from Redis before their time.
@@ -50,6 +50,7 @@ class TieredRetention:
             STEP_BYTES,
             *self._partitions.get_watermark_arguments(partition),
             start_max,
+            owed_from,
         )
         reply: list[int] = await self._storage.run(script("tier_retain", LUA), script_keys, args)
         _, _, removed_bytes, *_ = reply

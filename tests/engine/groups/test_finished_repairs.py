@@ -12,6 +12,7 @@ from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic, is_rerun_topic
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.maintenance import Maintenance, load_status
+from redbroker.engine.groups.owed_topics import remove_owed_topics
 from redbroker.engine.keys import GroupKeys
 from tests.support.engines import records_in
 from tests.support.servers import Server
@@ -59,7 +60,8 @@ async def test_a_group_without_offsets_runs_only_the_repairs_that_wait(valkey: S
         elif loss == "delete offsets":
             assert await engine.offsets.delete("billing", partitions) == [None, None]
         else:
-            maintenance = Maintenance(engine.groups, engine.offsets, engine.workers, engine.settings, None)
+            await remove_owed_topics(engine.groups, "billing", ["orders"])  # as if only 0.12.0 had run it
+            maintenance = Maintenance(engine.groups, engine.offsets, engine.workers, engine.settings, None, engine.lags)
             keys = GroupKeys(engine.settings.key_prefix, "billing")
             status = await load_status(engine.groups, keys, "billing", renew=False, overdue_ms=0)
             await maintenance._delete_old_offsets("billing", status._replace(now_ms=status.now_ms + 8 * 86_400_000))

@@ -407,7 +407,7 @@ async def test_members_stay_if_the_worker_was_paused_during_maintenance(
     member = Member(engine.groups, "g", "a", session_timeout_ms=500)
     await member.enter()
     ended = partial(abort_member_transactions, engine.transactions)
-    maintenance = Maintenance(engine.groups, engine.offsets, engine.workers, engine.settings, ended)
+    maintenance = Maintenance(engine.groups, engine.offsets, engine.workers, engine.settings, ended, engine.lags)
     await maintenance.run_round()
     maintenance._refresh_s = 0
 

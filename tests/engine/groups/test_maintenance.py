@@ -312,7 +312,9 @@ async def test_only_members_that_are_really_removed_are_reported_as_expired(valk
         reported.extend(member_ids)
 
     async with engine_on(valkey, group_tend_ms=600_000) as engine:
-        checks = maintenance.Maintenance(engine.groups, engine.offsets, engine.workers, engine.settings, report)
+        checks = maintenance.Maintenance(
+            engine.groups, engine.offsets, engine.workers, engine.settings, report, engine.lags
+        )
         await checks.expire("g", ("a",))
         await engine.groups.step("g", heartbeat("a"))
         await engine.groups.step("g", heartbeat("b", instance_id="pod-0"))

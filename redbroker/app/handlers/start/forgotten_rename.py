@@ -10,6 +10,7 @@ from redbroker.admin.reports import ReportRequest, catalog
 from redbroker.admin.reports.namesakes import load_namesakes
 from redbroker.app.handlers.reports import load_names
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.rules.member_label import is_generated
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.subscription import Subscription
@@ -18,8 +19,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-RANDOM_WORD = re.compile(r"[0-9a-f]{8,}|(?=.*[0-9])[0-9a-f]{6,}|(?=.{8})(.*[0-9][a-z]){2}.*")
-"""A word of a UUID, a token or a timestamp."""
 ORDINAL = re.compile(r"(?<![v0-9])[0-9]+")
 """A number that is no version."""
 
@@ -62,13 +61,6 @@ async def check_for_rename(engine: ClientEngine, subscription: Subscription, lab
             " and ".join(map(repr, old_names)),
             repr(old_names[0]) if len(old_names) == 1 else '"ITS_LAST_NAME"',
         )
-
-
-def is_generated(group: str, *, pid: int) -> bool:
-    """Return whether a name seems to be made for one process: it has a random word, or the id of the process."""
-    words = re.findall(r"[a-z0-9]+", group.lower())
-    has_pid = pid >= 100 and str(pid) in words  # a smaller one, as in a container, may as well be a version
-    return has_pid or any(map(RANDOM_WORD.fullmatch, words))
 
 
 def are_per_process_names(other: str, own: str, *, host: str) -> bool:

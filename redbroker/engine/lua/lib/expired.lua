@@ -7,7 +7,8 @@
 -- youngest batch before it. If no batch has a timestamp, their age counts from the call that first saw them: then the
 -- third result is the new value of the field `untimed`.
 --
--- The batches of stream tasks also stay for retention_ms after they were appended (see lib/write_times.lua).
+-- The batches of stream tasks also stay for retention_ms after they were appended (see lib/write_times.lua). Those from
+-- `owed_from` on do not expire by time at all (-1: none are owed; see janitor/owed.py).
 --
 -- One call reads at most `scan_max` batches. The second result is true if there may be more expired ones.
 --
@@ -22,8 +23,15 @@ local function parse_index_entry(entry)
   return tonumber(last_offset) + 1, tonumber(written)
 end
 
+-- Returns the offset from which batches stay although their timestamps are before `cutoff_ms`. It can be infinite.
+local function first_kept_by_time(state, cutoff_ms, owed_from)
+  local young_offset = first_young(state, cutoff_ms)
+  return owed_from >= 0 and math.min(young_offset, owed_from) or young_offset
+end
+
 -- Returns the new log start offset, whether more batches may have expired, and the new value of `untimed` or nil.
-local function find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
+local function find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max,
+  owed_from)
   local log_start = tonumber(partition.start)
   local log_end = tonumber(partition.next)
   local written = tonumber(partition.written)
@@ -97,8 +105,8 @@ local function find_expired(log, state, epochs, times, partition, retention_ms, 
     end
   end
   if new_start > start_by_size then
-    local young_offset = first_young(state, cutoff_ms)
-    if young_offset < new_start then return math.max(start_by_size, young_offset), false, untimed end
+    local kept_offset = first_kept_by_time(state, cutoff_ms, owed_from)
+    if kept_offset < new_start then return math.max(start_by_size, kept_offset), false, untimed end
   end
   return new_start, may_have_more, untimed
 end

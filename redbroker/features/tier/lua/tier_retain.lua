@@ -11,14 +11,15 @@
 --
 -- One call removes about `entries_max` entries or `bytes_max` bytes from Redis. `more` is 1 if another call is needed.
 -- `held` is 1 if something was kept because replicas do not have it, and `waiting` if it is not in the bucket yet.
--- `start_max` and `expired_end` are as in retain.lua.
+-- `start_max`, `owed_from` and `expired_end` are as in retain.lua.
 --
 -- KEYS     log state epochs times aborted objects waste
 -- ARGV     topic_id retention_ms:int retention_bytes:int local_ms:int local_bytes:int relief_bytes:int
 -- ARGV     scan_max:int entries_max:int bytes_max:int replicas:int watermark_epoch:int watermark:int start_max:int
+-- ARGV     owed_from:int
 -- RETURNS  log_start removed removed_bytes more held waiting expired_end
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock expired trim_to high_watermark discard_objects write_times
+-- USES     wrong_topic clock expired trim_to high_watermark discard_objects
 
 local id, log_end, local_start, written, trimmed, largest_time, batches, stored_epoch, confirmed, stored_untimed,
   first, copied =
@@ -36,12 +37,12 @@ local more = false
 -- 1. By object. Their names are described in features/tier/objects.py.
 if log_start < old_local_start then
   local cutoff_ms = retention_ms >= 0 and clock() - retention_ms or -1
-  local young_offset = first_young(state, cutoff_ms)
+  local kept_offset = first_kept_by_time(state, cutoff_ms, owed_from)
   local names = redis.call('ZRANGEBYSCORE', objects, string.format('%.0f', log_start),
     string.format('(%.0f', old_local_start), 'LIMIT', 0, OBJECTS_MAX)
   for _, name in ipairs(names) do
     local last_offset, object_time, object_end = string.match(name, '^%d+%-(%d+)%-(%d+)c?%-%d+%-(%d+)')
-    local is_too_old = tonumber(object_time) < cutoff_ms and tonumber(last_offset) < young_offset
+    local is_too_old = tonumber(object_time) < cutoff_ms and tonumber(last_offset) < kept_offset
     local is_too_large = retention_bytes >= 0 and tonumber(written) - tonumber(object_end) >= retention_bytes
     if not (is_too_old or is_too_large) then break end
     log_start = tonumber(last_offset) + 1
@@ -57,7 +58,7 @@ local may_have_more = false
 local untimed = nil
 if log_start >= old_local_start then
   log_start, may_have_more, untimed =
-    find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max)
+    find_expired(log, state, epochs, times, partition, retention_ms, retention_bytes, scan_max, owed_from)
   held = log_start > trim_limit
   log_start = math.min(log_start, trim_limit)
 end
@@ -73,7 +74,7 @@ if relief_bytes > 0 then
   local_bytes = local_bytes < 0 and remaining_bytes or math.min(local_bytes, remaining_bytes)
 end
 local new_start, may_have_more_locally, local_untimed =
-  find_expired(log, state, epochs, times, partition, local_ms, local_bytes, scan_max)
+  find_expired(log, state, epochs, times, partition, local_ms, local_bytes, scan_max, -1) -- the bucket keeps owed ones
 local waiting = new_start > math.max(copied, log_start)
 new_start = math.max(log_start, old_local_start, math.min(new_start, copied))
 if (untimed or local_untimed) and log_start == expired_end then store_untimed(state, untimed or local_untimed) end
