@@ -34,6 +34,8 @@ class NotedFailures:
     def __init__(self) -> None:
         self._attempts: list[tuple[ConsumerRecord, Exception]] = []
         self._failures: dict[Hashable, NotedFailure] = {}
+        self.slips: list[Exception] = []
+        """Mistakes that have lost work outside of any attempt, where no caller may get an error. They fail the test."""
 
     def add(
         self, group: str, origin: History, record: ConsumerRecord, error: Exception, *, is_planned: bool = False

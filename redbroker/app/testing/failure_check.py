@@ -14,7 +14,7 @@ PRINTED_CHARS_MAX = 2_000
 
 
 def check_end(failures: NotedFailures, test_error: BaseException | None) -> None:
-    """Raise the first unseen failure at the end of a test. If the test has raised itself, only print its likely causes.
+    """Raise the first slip or unseen failure at the end of a test. If the test has raised, only print likely causes.
 
     These are not added to `test_error` as notes, because `pytest.raises(match=…)` would compare those, too.
     """
@@ -26,6 +26,8 @@ def check_end(failures: NotedFailures, test_error: BaseException | None) -> None
             lines = traceback.format_exception(failure.error, limit=-PRINTED_FRAMES_MAX, chain=False)
             details = "".join(lines)[:PRINTED_CHARS_MAX]
             sys.stderr.write(f"{_describe(failure)}, which may explain the error of the test:\n{details}\n")
+    elif failures.slips:
+        raise failures.slips[0]
     elif unseen:
         others = f" (nor at {len(unseen) - 1:,} more)" if len(unseen) > 1 else ""
         _raise(
