@@ -283,7 +283,8 @@ async def _describe_config_change(cluster: Cluster, topic: Topic, after: Topic |
     after = after or topic
     old_retention_ms, old_retention_bytes = _get_retention(topic)
     retention_ms, retention_bytes = _get_retention(after)
-    has_new_time_limit = retention_ms not in (UNLIMITED, old_retention_ms)
+    is_newly_set = "retention.ms" in after.configs.keys() - topic.configs.keys()  # the default keeps what is owed
+    has_new_time_limit = retention_ms != UNLIMITED and (is_newly_set or retention_ms != old_retention_ms)
     has_new_size_limit = retention_bytes not in (UNLIMITED, old_retention_bytes)
     begins_compaction = after.compacted and not topic.compacted
     may_delete_records = are_configs_unknown or has_new_time_limit or has_new_size_limit or begins_compaction

@@ -48,9 +48,9 @@ async def plan_forgetting(cluster: Cluster, name: str, topic: str) -> ForgetPlan
             f"group {quote_name(name)} still reads {topic}; fix: stop the members that `{describe_command}` lists there"
         )
     committed = [TopicPartition(row["topic"], row["partition"]) for row in rows if row["committed"] is not None]
-    if not committed:
+    if not rows:  # a handler can owe a topic before its first commit
         raise UsageError(f"group {quote_name(name)} has no offsets in {topic}; `{describe_command}` lists its topics")
-    topics = sorted({partition.topic for partition in committed})
+    topics = sorted({row["topic"] for row in rows if row["topic"] == topic or row["committed"] is not None})
     for retry_topic in retry_topics.intersection(topics):
         await cluster.require_permission(Permission.READ_TOPIC, retry_topic)
 

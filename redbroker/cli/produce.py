@@ -316,8 +316,9 @@ def describe_expiry(topic: Topic, records: Chunk) -> str:
         return ""
     return (
         f"{topic.name} keeps records for {format_duration(topic.retention_ms / 1_000)}, and some are from"
-        f" {format_time(min(timestamps))}: they are deleted within minutes. To keep such records, first run:"
-        f" redbroker topic config {topic.name} --set retention.ms=-1"
+        f" {format_time(min(timestamps))}: they are deleted within minutes, unless the default retention keeps them"
+        f" for a handler or stream. To keep such records, first run: redbroker topic config {topic.name}"
+        " --set retention.ms=-1"
     )
 
 

@@ -190,5 +190,8 @@ class ClusterRules:
         description="Maximum length of the metadata of a committed offset. As a broker config: at least 2048.",
     )
     offsets_retention_minutes: int = field(
-        10_080, ge=1, description="Committed offsets of a group are deleted when it has been empty for this long."
+        10_080,
+        ge=1,
+        description="Committed offsets of a group are deleted when it has been empty for this long. Those of handlers"
+        " and streams stay.",
     )

@@ -8,9 +8,11 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
+from redbroker.engine.rules.member_label import MemberLabel
 from redbroker.wire.records import Record, build_batch
 
 HOUR = {"retention.ms": "3600000"}
+DAY_S = 86_400
 
 
 async def put(engine: Engine, topic: Topic, count: int, age_s: float = 7_200, partition: int = 0) -> None:
@@ -42,3 +44,24 @@ async def fall_behind(engine: Engine, age_s: float = 7_200, configs: dict[str, s
     await put(engine, topic, 100, age_s)
     await commit(engine, 10)
     return topic
+
+
+async def run_handler(
+    engine: Engine, group: str = "billing", topic: str = "orders", *, pid: int = 1, owes_topics: bool = True
+) -> None:
+    """Add a member as a handler of an app does."""
+    heartbeat = ConsumerHeartbeat(
+        member_id=f"handler-{topic}",
+        member_epoch=0,
+        rebalance_timeout_ms=60_000,
+        topics=(topic,),
+        pattern="retries",
+        label=MemberLabel("shop", "host", pid, "bill"),
+        owes_topics=owes_topics,
+    )
+    await engine.groups.step(group, heartbeat)
+
+
+async def stop_handler(engine: Engine, group: str = "billing", topic: str = "orders") -> None:
+    """Let the member of `run_handler` leave."""
+    await engine.groups.step(group, ConsumerHeartbeat(f"handler-{topic}", -1))

@@ -1,16 +1,22 @@
-"""Loads which due records of a group have used up three quarters of their retention, by age or by size."""
+"""Loads which due records of a group have used up three quarters of their retention, by age or by size.
+
+They are `Expiring`, unless the group owes them and the default retention will keep them: then they are `Held`.
+"""
 
 import math
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
+from redbroker.engine.groups.owed_topics import find_owed_topics
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import gather_results
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag, Lag
+    from redbroker.engine.health.status import PartitionStatus
     from redbroker.engine.metadata.topic import Topic
 
 USED_SHARE = 0.75
@@ -32,11 +38,43 @@ class Expiring(NamedTuple):
     raised_limit: int
 
 
+class Held(NamedTuple):
+    """The records of a topic that stay for a group beyond their age, their estimated size, and the age of the first."""
+
+    records: int
+    nbytes: int
+    age_s: float
+
+
+def find_kept_topics(engine: Engine, group_lag: GroupLag) -> frozenset[str]:
+    """Return the topics in which no record is deleted by age before this group has handled it."""
+    topics = filter(None, map(engine.topics.get, find_owed_topics(group_lag)))
+    return frozenset(topic.name for topic in topics if engine.topics.configs.has_default_retention(topic))
+
+
+async def load_held(engine: Engine, group_lag: GroupLag, kept_topics: Collection[str]) -> dict[str, Held]:
+    """Return what stays for a group in each of its `kept_topics`, if the oldest record has used `USED_SHARE`."""
+    lags_by_topic: dict[str, dict[int, Lag]] = {}
+    for (name, index), lag in group_lag.partitions.items():
+        if name in kept_topics and not isinstance(lag, KafkaError) and lag.due:
+            lags_by_topic.setdefault(name, {})[index] = lag
+    held = {}
+    for name, lags in lags_by_topic.items():
+        topic = engine.topics.get(name)
+        age_s = max(lag.due_s for lag in lags.values())
+        if topic and topic.deleting and _is_old(topic, age_s):
+            statuses = await engine.status.load_partitions([(topic, index) for index in lags])
+            nbytes = sum(map(_estimate_unread_bytes, statuses, lags.values()))
+            held[name] = Held(sum(lag.due for lag in lags.values()), round(nbytes), age_s)
+    return held
+
+
 async def load_expiring(engine: Engine, group_lag: GroupLag, now_ms: int) -> dict[str, Expiring]:
     """Return, by topic, the unread records of a group that retention will delete soon, by age or by size.
 
     This reads nothing for partitions in which the group keeps up.
     """
+    kept_topics = find_kept_topics(engine, group_lag)
     late_partitions = []
     for (name, index), lag in group_lag.partitions.items():
         if isinstance(lag, KafkaError) or lag.seconds < WAIT_S_MIN or not _count_wanted(lag):
@@ -47,7 +85,7 @@ async def load_expiring(engine: Engine, group_lag: GroupLag, now_ms: int) -> dic
 
     by_topic: dict[str, Expiring] = {}
     for chunk in split_into_chunks(late_partitions, AT_ONCE):
-        by_age = await gather_results(_check_age(engine, *partition, now_ms) for partition in chunk)
+        by_age = await gather_results(_check_age(engine, *partition, now_ms, kept_topics) for partition in chunk)
         by_size = await gather_results(_check_size(engine, *partition) for partition in chunk)
         for (topic, _, lag), *results in zip(chunk, by_age, by_size, strict=True):
             candidates = [result for result in results if isinstance(result, Expiring)]
@@ -71,11 +109,13 @@ def _is_old(topic: Topic, age_s: float) -> bool:
     return topic.retention_ms >= 0 and age_s * 1000 >= USED_SHARE * topic.retention_ms
 
 
-async def _check_age(engine: Engine, topic: Topic, index: int, lag: Lag, now_ms: int) -> Expiring | None:
+async def _check_age(
+    engine: Engine, topic: Topic, index: int, lag: Lag, now_ms: int, kept_topics: Collection[str]
+) -> Expiring | None:
     """Return a warning if the first record that the group needs has used `USED_SHARE` of retention.ms, else None."""
     # If the group does not need the first records of its lag, their age does not count.
     age_s = lag.due_s if lag.wanted_from > lag.first_offset else lag.seconds
-    if not _is_old(topic, age_s):
+    if topic.name in kept_topics or not _is_old(topic, age_s):
         return None
     offset = max(lag.first_offset, lag.wanted_from)
     # A result of a stream can have an old timestamp, but ages only from its append.
@@ -111,16 +151,12 @@ async def _load_write_time_ms(engine: Engine, topic: Topic, index: int, offset: 
 async def _check_size(engine: Engine, topic: Topic, index: int, lag: Lag) -> Expiring | None:
     """Return a warning if the unread records have `USED_SHARE` of retention.bytes, else None.
 
-    It estimates as if all records had one size, and the backlog went on growing as it has since its first record.
+    It estimates as if the backlog went on growing as it has since its first record.
     """
     if topic.retention_bytes < 0:
         return None
     [status] = await engine.status.load_partitions([(topic, index)])
-    if status is None or status.log_end_offset <= status.log_start_offset:
-        return None
-    first_offset = max(lag.first_offset, lag.wanted_from, status.log_start_offset)
-    unread_share = (status.log_end_offset - first_offset) / (status.log_end_offset - status.log_start_offset)
-    unread_bytes = unread_share * max(status.nbytes, status.bucket_bytes)
+    unread_bytes = _estimate_unread_bytes(status, lag)
     used_share = unread_bytes / max(1, topic.retention_bytes)
     if used_share < USED_SHARE:
         return None
@@ -132,6 +168,15 @@ async def _check_size(engine: Engine, topic: Topic, index: int, lag: Lag) -> Exp
         config="retention.bytes",
         raised_limit=_raise_limit(topic.retention_bytes, used=unread_bytes),
     )
+
+
+def _estimate_unread_bytes(status: PartitionStatus | None, lag: Lag) -> float:
+    """Return the size of a partition from the first record that a group needs, as if all records had one size."""
+    if status is None or status.log_end_offset <= status.log_start_offset:
+        return 0
+    first_offset = max(lag.first_offset, lag.wanted_from, status.log_start_offset)
+    unread_share = (status.log_end_offset - first_offset) / (status.log_end_offset - status.log_start_offset)
+    return unread_share * max(status.nbytes, status.bucket_bytes)
 
 
 def _raise_limit(limit: int, *, used: float) -> int:

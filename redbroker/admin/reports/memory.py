@@ -38,7 +38,7 @@ KINDS = {
     "delayed_events": ("delayed events", "They stay until their time. Send ids instead of large values."),
     "results": ("results of jobs", "They expire. Return smaller values, or use a shorter result=."),
     "state": ("state of streams", "It grows with keys and open windows. Store smaller values."),
-    "groups": ("groups", "The offsets of unused groups expire."),
+    "groups": ("groups", "The offsets of unused groups expire, except those of handlers and streams."),
     "transactions": ("transactions", "Unused transactional ids expire."),
     "cluster": ("metadata and audit log", "They have limits."),
     "other": ("other keys", "They belong to other programs, or to another key_prefix. See `redis-cli --memkeys`."),

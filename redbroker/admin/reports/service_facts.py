@@ -8,7 +8,7 @@ from redbroker.admin.applications import load_descriptions
 from redbroker.admin.reports import waiting_keys
 from redbroker.admin.reports.delayed_events import DelayedEventsRow, summarize_topics
 from redbroker.admin.reports.dismissals import load_dismissals
-from redbroker.admin.reports.expiring import Expiring, load_expiring
+from redbroker.admin.reports.expiring import Expiring, Held, find_kept_topics, load_expiring, load_held
 from redbroker.admin.reports.lag import LagRow, index_own_lags
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.reports.skipped import Skips, load_skips
@@ -56,6 +56,7 @@ class GroupFacts(NamedTuple):
     lags            by topic, without the topics whose work has moved to another group
     last_services   the service that has last joined for each topic, as far as the group has stored it
     internal        the topics that only this stream application uses
+    kept_topics     those whose default retention keeps what the group has not handled
     type            that of the group, or "application" for a stream application of the SDK
     is_abandoned    its last member has fallen silent instead of leaving
     epoch           it is 0 if the group has never had a member, as with consumers that use `assign()`
@@ -67,6 +68,8 @@ class GroupFacts(NamedTuple):
     outages: Sequence[OutageRow] = ()
     internal: frozenset[str] = frozenset()
     expiring: Mapping[str, Expiring] = {}
+    kept_topics: frozenset[str] = frozenset()
+    held: Mapping[str, Held] = {}
     is_paused: bool = False
     key_reports: Mapping[str, KeyReport] = {}
     skips: Sequence[Skips] = ()
@@ -244,6 +247,7 @@ async def _load_group(
     is_streams_group = group.type == "streams" and not isinstance(group, LaterGroup)
     streams_group: Any = group
     commit_times_ms = [lag.committed.commit_ms for lag in group_lag.partitions.values() if isinstance(lag, Lag)]
+    kept_topics = find_kept_topics(engine, group_lag)
     return GroupFacts(
         lags=lags,
         members=members,
@@ -251,6 +255,8 @@ async def _load_group(
         outages=outages,
         skips=await load_skips(engine, group_lag),
         expiring=await load_expiring(engine, group_lag, now_ms),
+        kept_topics=kept_topics,
+        held=await load_held(engine, group_lag, kept_topics),
         key_reports=await waiting_keys.load_lasting_reports(engine, name, group_lag, member_ids) if has_lag else {},
         internal=frozenset(streams_group.topology.internal_topics if is_streams_group else ()),
         is_paused=engine.topics.configs.is_paused(name),

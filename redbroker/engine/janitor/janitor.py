@@ -24,7 +24,7 @@ from redbroker.engine.janitor.compaction import Compaction, parse_horizons
 from redbroker.engine.janitor.intervals import Intervals
 from redbroker.engine.janitor.retention import Retention
 from redbroker.engine.janitor.stats import JanitorStats
-from redbroker.engine.janitor.thinning import Thinning, find_due_start
+from redbroker.engine.janitor.thinning import Thinning, find_due_range
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -215,22 +215,24 @@ class Janitor:
     async def _thin_if_due(self, partition: Partition, held: Held) -> None:
         """Thin a partition if that is worth its cost, and store what the groups without a hold have missed by that."""
         is_full = self._pressure.get_rejection(partition.keys.log) is not None
-        start = await find_due_start(self._storage, partition, held, now_ms=int(time.time() * 1000), is_full=is_full)
-        if start is None:
+        now_ms = int(time.time() * 1000)
+        due_range = await find_due_range(self._storage, partition, held, now_ms=now_ms, is_full=is_full)
+        if due_range is None:
             return
+        start, end = due_range
         counter = await self.retention.open_counter()
-        unread_ranges = await counter.count(partition, start, held.expired_end) if counter else []
-        thinning = self._build_thinning(partition, held, self._settings)
+        unread_ranges = await counter.count(partition, start, end) if counter else []
+        thinning = self._build_thinning(partition, end, self._settings)
         await thinning.run()
         if counter and thinning.has_removed:
             # The owed records are still there, so each count is an upper limit.
             missed = [unread._replace(is_exact=False) for unread in unread_ranges if unread.group not in held.holds]
-            await counter.store(partition, missed, held.expired_end)
+            await counter.store(partition, missed, end)
 
-    def _build_thinning(self, partition: Partition, held: Held, settings: Settings) -> Thinning:
+    def _build_thinning(self, partition: Partition, expired_end: int, settings: Settings) -> Thinning:
         async def load_holds() -> Holds:
             owed = await self.retention.open_owed()
-            return await owed.load_holds(partition, held.expired_end) if owed else {}
+            return await owed.load_holds(partition, expired_end) if owed else {}
 
         return Thinning(
             self._storage,
@@ -238,7 +240,7 @@ class Janitor:
             partition,
             settings,
             self.stats,
-            expired_end=held.expired_end,
+            expired_end=expired_end,
             load_holds=load_holds,
         )
 
@@ -327,5 +329,5 @@ class Janitor:
     def _build_compaction(self, partition: Partition, settings: Settings) -> Compaction:
         """Return a compaction. If the retention of the partition is held back, it also thins while it rewrites."""
         if held := self.retention.held.get(partition):
-            return self._build_thinning(partition, held, settings)
+            return self._build_thinning(partition, held.expired_end, settings)
         return Compaction(self._storage, self._partitions, partition, settings, self.stats)

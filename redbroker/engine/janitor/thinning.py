@@ -35,27 +35,30 @@ GAIN_MIN_IF_FULL = 0.95
 STATE_FIELDS = ("start", "next", "written", "trimmed", "cleaned", "cleaned_written")
 
 
-async def find_due_start(
+async def find_due_range(
     storage: Storage, partition: Partition, held: Held, *, now_ms: int, is_full: bool
-) -> int | None:
-    """Return the first offset that no compaction has passed, if a thinning is worth its cost now. Otherwise None.
+) -> Range | None:
+    """Return the offsets that a thinning would pass for the first time, if it is worth its cost now. Otherwise None.
 
-    It reads no record: the gain is estimated from the commits. Records that an earlier thinning has kept may be done
-    by now, which no estimate shows. So another one is due at the latest after the retention time.
+    They end with the last done record. The gain is estimated from the commits, so no record is read. Records that an
+    earlier thinning has kept may be done by now, which no estimate shows. So another is due after the retention time.
     """
     key = partition.keys.state
     *numbers, horizons, bucket_start = await storage.call(key, "HMGET", key, *STATE_FIELDS, "horizons", "first")
     start, end, written, trimmed, cleaned, cleaned_written = (int(number or 0) for number in numbers)
-    if partition.topic.tiered or bucket_start is not None or not _list_maybe_done(held.holds, start, held.expired_end):
+    done_ranges = _list_maybe_done(held.holds, start, held.expired_end)
+    if partition.topic.tiered or bucket_start is not None or not done_ranges:
         return None
+    _, done_end = done_ranges[-1]
     first_dirty = max(start, cleaned)
-    done_count = count_offsets(_list_maybe_done(held.holds, first_dirty, held.expired_end))
+    done_count = count_offsets(clip_ranges(done_ranges, first_dirty, done_end))
     dirty_bytes = written - max(trimmed, cleaned_written)
     gain_bytes = dirty_bytes * done_count / max(1, end - first_dirty)
-    if is_full:
-        return first_dirty if gain_bytes >= GAIN_MIN_IF_FULL * (written - trimmed) else None
+    gain_min = GAIN_MIN_IF_FULL if is_full else GAIN_MIN
     is_overdue = cleaned > start and now_ms - parse_horizons(horizons)[-1].time_ms > partition.topic.retention_ms
-    return first_dirty if is_overdue or gain_bytes >= GAIN_MIN * (written - trimmed) else None
+    if gain_bytes >= gain_min * (written - trimmed) or (is_overdue and not is_full):
+        return min(first_dirty, done_end), done_end
+    return None
 
 
 def _list_maybe_done(holds: Holds, start: int, end: int) -> list[Range]:

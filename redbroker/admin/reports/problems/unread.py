@@ -1,16 +1,19 @@
-"""Records that were deleted before a group has read them, or soon will be; deleted dead letters; expired offsets."""
+"""Records that were deleted before a group has read them, soon will be, or stay for a group that does not run.
+
+Also deleted dead letters, and expired offsets.
+"""
 
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.problem_rows import Problem, Severity, Subject, build_problem
 from redbroker.admin.reports.problems.subjects import advise_retiring, fingerprint_today, get_subject
-from redbroker.admin.wording import format_duration
+from redbroker.admin.wording import format_duration, format_size
 from redbroker.base.command_lines import format_command
 from redbroker.base.units import format_count
 from redbroker.engine.groups.deleted_unread import DEAD_LETTERS, EXPIRED, LEFT, SKIPPED, UNCOMMITTED, UNREAD
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports.expiring import Expiring
+    from redbroker.admin.reports.expiring import Expiring, Held
     from redbroker.admin.reports.service_facts import ServiceFacts
     from redbroker.engine.groups.deleted_unread import MissedRecords
 
@@ -30,6 +33,9 @@ def find_unread_problems(facts: ServiceFacts) -> list[Problem]:
         for topic, expiring in group.expiring.items():
             if topic in facts.topics:
                 problems.append(_describe_expiring(facts, name, topic, expiring))
+        for topic, held in group.held.items():
+            if topic in facts.topics and _is_deserted(facts, name, topic):
+                problems.append(_describe_held(facts, name, topic, held))
     return problems
 
 
@@ -154,10 +160,16 @@ def _describe_expiring(facts: ServiceFacts, group: str, topic: str, expiring: Ex
     subject = get_subject(facts, group)
     when = f"in about {format_duration(expiring.left_s)}" if expiring.left_s >= 1 else "at any moment"
     records = format_count(expiring.records, _get_noun(subject))
-    remedy = f"Let it catch up, or raise {expiring.config}."
+    raising = f", or raise {expiring.config}"
+    fix = format_command("topic config", topic, options=["--set", f"{expiring.config}={expiring.raised_limit}"])
+    if expiring.config == "retention.ms" and any(topic in other.kept_topics for other in facts.groups.values()):
+        # A retention that is set would also delete what handlers and streams have yet to handle.
+        raising = ""
+        fix = ""
+    remedy = f"Let it catch up{raising}."
     if _is_deserted(facts, group, topic):
         retiring = advise_retiring(facts, [(group, topic)])
-        remedy = f"{retiring} To keep the {_get_noun(subject)}s, start it, or raise {expiring.config}.".lstrip()
+        remedy = f"{retiring} To keep the {_get_noun(subject)}s, start it{raising}.".lstrip()
     return build_problem(
         "deleted_soon",
         "warning",
@@ -167,11 +179,32 @@ def _describe_expiring(facts: ServiceFacts, group: str, topic: str, expiring: Ex
         sentence=f"{subject.capitalize()} {group} will soon miss {_get_noun(subject)}s of {topic}",
         effect=f"It is {records} behind, and {expiring.config} can delete the oldest {when}.",
         remedy=remedy,
-        fix=format_command("topic config", topic, options=["--set", f"{expiring.config}={expiring.raised_limit}"]),
+        fix=fix,
         since_ms=facts.now_ms - round(expiring.warned_s * 1000) if expiring.left_s >= 1 else None,
         count=expiring.records,
         readers=[(group, topic)],
         fingerprint=fingerprint_today(facts),
+    )
+
+
+def _describe_held(facts: ServiceFacts, group: str, topic: str, held: Held) -> Problem:
+    """Return the problem of a group without readers whose records will fill Redis. It returns when they double."""
+    return build_problem(
+        "stopped",
+        "warning",
+        "group",
+        group,
+        detail=f"{topic}:held",
+        sentence=f"Group {group} keeps about {format_size(held.nbytes)} of {topic} from being deleted",
+        effect=(
+            f"It does not read the topic now, and has yet to handle {format_count(held.records, 'message')}, the"
+            f" oldest from {format_duration(held.age_s)} ago. Retention keeps them and all new ones, without a limit."
+        ),
+        remedy=f"Start it.{advise_retiring(facts, [(group, topic)])}",
+        since_ms=facts.now_ms - round(held.age_s * 1000),
+        count=held.records,
+        readers=[(group, topic)],
+        fingerprint=f"{held.nbytes.bit_length()} bits",
     )
 
 

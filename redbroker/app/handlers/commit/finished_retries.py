@@ -1,7 +1,7 @@
 """Deletes the records of retry topics that are done.
 
-They have no retention, so that no retry is lost. And if the offsets of a group expire because it has not run for a
-week, it reads its retry topics from their beginning. Then they must contain only what is not done.
+They have no retention, so that no retry is lost. And if a group loses its offsets, it reads its retry topics from their
+beginning. Then they must contain only what is not done.
 
 Finished repairs, in `….retry-0`, stay as long as their originals and dead letters can: nothing else shows a trace that
 a record was repaired. The engine deletes them together with the offsets: see `engine/groups/finished_repairs.py`.

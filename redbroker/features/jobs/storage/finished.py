@@ -5,7 +5,8 @@
 
 A compaction copies the younger jobs. So it waits until it deletes as many. A batch with an unfinished job stays whole.
 
-Another group that has not read finished jobs holds them back, at most for the retention of the cluster.
+Another group that has not read finished jobs holds them back, at most for the retention of the cluster. If nobody has
+set that, handlers and streams hold them back without a limit (`engine/janitor/owed.py`).
 
 Finished requests are trimmed after a minute, unless an ordinary job is before them.
 """
@@ -52,6 +53,8 @@ class FinishedJobs:
         self._shares = engine.shares
         self._other_groups = engine.reading.other_groups
         self._open_counter = engine.janitor.retention.open_counter
+        self._build_owed_records = engine.reading.build_owed_records
+        self._configs = engine.topics.configs
         self._settings = engine.settings
         self._pressure = engine.pressure
         self._stats = engine.janitor.stats
@@ -107,6 +110,9 @@ class FinishedJobs:
         Each loss is logged, so there is at most one line for each partition and group in a round.
         """
         end_offset = await self._find_end_of_old_jobs(share, expired_ms)
+        if not self._configs.has_retention and any(position.offset < end_offset for position in positions):
+            holds = await self._build_owed_records().load_group_holds(share.partition, end_offset)
+            end_offset = min([end_offset, *(max(0, position.offset) for position in holds.values())])
         # Since `positions` were loaded, a group may have read on, and another process may have deleted those jobs.
         state = await self._log.partitions.load_confirmed_state(share.partition)
         unread_offsets: dict[str, int] = {}

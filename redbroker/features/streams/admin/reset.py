@@ -6,6 +6,9 @@ from typing import TYPE_CHECKING
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import value_or_raise
+from redbroker.engine.groups.group_types import get_owed_topics
+from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.groups.owed_topics import add_owed_topics
 from redbroker.features.streams.admin.applications import get_application_store, load_application
 from redbroker.features.streams.state.description import Application, RecordId
 from redbroker.features.streams.storage.keys import TaskKeys
@@ -38,8 +41,13 @@ async def reset_application(
         originals=originals or {},
         loaded=await _find_loaded_tables(cluster, application),
     )
+    owed_topics = get_owed_topics(await cluster.engine.groups.get(name)).intersection(starts)
     await _delete_state(cluster, application, audited_as="reset stream application")
+    await add_owed_topics(cluster.engine.groups, name, owed_topics)  # its old input must stay until it runs again
     await get_application_store(cluster.engine).change(name, lambda _: reset.stored())
+    commits = [Commit(topic, index, offset) for topic in owed_topics for index, offset in enumerate(starts[topic])]
+    if commits:  # it does not owe what it will skip
+        await cluster.engine.offsets.commit(name, commits)
     return starts
 
 

@@ -36,7 +36,7 @@ from redbroker.wire.records import Record, build_batch
 from tests.engine.groups import test_due as search
 from tests.support.command import own_process
 from tests.support.servers import Server
-from tests.support.unread import HOUR, commit, fall_behind, join, put
+from tests.support.unread import DAY_S, HOUR, commit, fall_behind, join, put, run_handler, stop_handler
 
 pytestmark = pytest.mark.slow
 
@@ -377,3 +377,34 @@ async def test_offsets_expire_quietly_if_nothing_is_due(
     await expire_offsets(engine)
     await get_application_store(engine).delete("billing")
     assert [problem["count"] for problem in await load_problems(engine)] == ([90] if twin == "none" else [])
+
+
+@pytest.mark.parametrize("has_other_topic", [False, True])
+async def test_an_abandoned_handler_is_listed_with_its_bytes_and_the_command_that_frees_them(
+    engine: Engine, valkey: Server, has_other_topic: bool
+) -> None:
+    async def load_held() -> list[Problem]:
+        service_map = build_service_map(await load_service_facts(engine, ADMIN_EXTENSIONS), [], ReportRequest())
+        return [problem for problem in service_map["problems"] if problem["id"].endswith(":held")]
+
+    topic = await engine.topics.create("orders", 1)
+    await put(engine, topic, 100, age_s=6 * DAY_S)
+    await run_handler(engine)
+    assert await load_held() == []
+    await stop_handler(engine)
+    if has_other_topic:
+        await engine.topics.create("refunds", 1)
+        await run_handler(engine, topic="refunds", pid=2)
+    assert await load_problems(engine) == []
+    [problem] = await load_held()
+    assert problem["sentence"] == "Group billing keeps about 104.8 KiB of orders from being deleted"
+    await follow(problem["remedy"].split("`")[1], valkey, "--yes")
+    assert await load_held() == []
+
+
+async def test_no_advice_sets_a_retention_that_would_delete_the_records_of_a_handler(engine: Engine) -> None:
+    await fall_behind(engine, age_s=6 * DAY_S, configs={})
+    await run_handler(engine, "mails")
+    [problem] = await load_problems(engine)
+    assert (problem["name"], problem["fix"]) == ("billing", "")
+    assert "retention.ms" not in problem["remedy"]
