@@ -13,7 +13,8 @@ Tiered topics need none: their old records leave Redis for the bucket.
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from redbroker.engine.janitor.compaction import Compaction, parse_horizons
+from redbroker.engine.janitor.compaction import Compaction, IndexEntry, parse_horizons
+from redbroker.engine.log.partitions import parse_last_offset
 from redbroker.engine.rules.ranges import Range, clip_ranges, count_offsets, subtract_ranges
 from redbroker.wire.records import read_header
 from redbroker.wire.slices import build_batch_from_slices
@@ -111,6 +112,16 @@ class Thinning(Compaction):
 
     def _has_work_in_clean_part(self) -> bool:
         return not self._compacts_keys or super()._has_work_in_clean_part()
+
+    async def _swap(self, end_offset: int) -> None:
+        """Replace the log, with an entry of the time index at the last kept batch.
+
+        While the log start cannot move, retention sees only the batches that follow closely on an entry.
+        """
+        if self._last_written_id:
+            last_offset = parse_last_offset(self._last_written_id)
+            self._index.append(IndexEntry(self._max_timestamp, last_offset, self._kept_bytes))
+        await super()._swap(end_offset)
 
     async def _filter_batch(self, batch: bytes, last_offset: int, newest_offsets: array[int] | None) -> bytes | None:
         """Return the batch with only the records that stay, or None if none does. An undecodable batch stays whole."""
