@@ -42,7 +42,7 @@ MAIN = (
 SUBJECTS = {
     "Connection to Redis": "storage_|credential_|key_prefix",
     "Login with `kafka://`": "kafka_",
-    "Durability": "replicas|strict|min_insync",
+    "Durability": "replicas|storage_disposable|min_insync",
     "Topics": "auto_create|num_partitions|message_|partitions_|topics_|metadata_",
     "Producers and transactions": "producer|transaction",
     "Reading": "read_|wait_",

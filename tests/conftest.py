@@ -140,8 +140,9 @@ def pytest_collectstart(collector: pytest.Collector) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def own_data_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """A command without a storage URL must not open the data of the person who runs the tests."""
+    """Tests that name no storage get an embedded one, but not with the data of the person who runs them."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("REDBROKER_STORAGE_URL", "embedded:")
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))
         yield
 

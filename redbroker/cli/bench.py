@@ -42,7 +42,7 @@ def command(
 ) -> None:
     """Measure appends and reads on this storage, in a topic that is deleted afterwards."""
 
-    settings = load_redis_settings(storage)
+    settings = load_redis_settings(storage, storage_disposable=True)  # its records are deleted anyway
 
     from redbroker.client.producer.producer import Producer
     from redbroker.engine.interface import require_redis

@@ -58,6 +58,7 @@ def command(
 
     from redbroker.admin.records.reader import Reader
     from redbroker.app.wiring.engine import open_engine
+    from redbroker.engine.startup import refuse_lossy_storage
 
     async def copy_topic(cluster: OverRedis) -> dict[str, Any]:
         """Create the new topic and copy the records, or in a dry run only count them. Return the JSON result."""
@@ -75,6 +76,8 @@ def command(
                 # The audit log of the other storage must also name this user and this command.
                 target_engine.changes.author = source_engine.changes.author
                 target_engine.changes.api = source_engine.changes.api
+            if not dry_run:
+                await refuse_lossy_storage(target_engine)
             new_topic = await target_engine.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
             result = {
                 "topic": source,

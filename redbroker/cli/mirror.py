@@ -62,8 +62,10 @@ def run(
     """
 
     async def copy_and_follow(engine: Engine, source: Source) -> None:
+        from redbroker.engine.startup import refuse_lossy_storage
         from redbroker.features.mirror.mirror import Mirror
 
+        await refuse_lossy_storage(engine)
         with show_progress("copied", total=None) as advance:
             await Mirror(engine, source, topics or ["*"], advance).run()
 
@@ -83,8 +85,10 @@ def finish(
     copied_count = 0
 
     async def finish_topics(engine: Engine, source: Source) -> list[str]:
+        from redbroker.engine.startup import refuse_lossy_storage
         from redbroker.features.mirror.mirror import Mirror
 
+        await refuse_lossy_storage(engine)
         with show_progress("copied", total=None) as advance:
 
             def count_copied(records: int) -> None:

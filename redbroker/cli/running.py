@@ -68,7 +68,7 @@ def load_redis_settings(storage: str | None, **overrides: Any) -> Settings:
     """Load the settings of a command that needs Redis.
 
     Raises `UsageError` if the settings name only a Kafka port, or if the command line has --bootstrap-server or login
-    options. Otherwise the command would silently use the default, embedded storage, which is another cluster.
+    options. Otherwise the command could use the storage of `redbroker dev`, which is another cluster.
     """
     from redbroker.engine.storage_url import is_kafka
 

@@ -38,7 +38,7 @@ StorageOption = Annotated[
     typer.Option(
         "--storage",
         metavar="URL",
-        help="The Redis to use. Default: REDBROKER_STORAGE_URL, else an embedded one in ~/.local/share/redbroker.",
+        help="The Redis to use. Default: REDBROKER_STORAGE_URL, else that of a running `redbroker dev`.",
     ),
 ]
 FormatOption = Annotated[Format, typer.Option("--format", help="text or json.")]

@@ -14,7 +14,14 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from redbroker.base.errors import suggest_similar_name
 from redbroker.client.foreign_settings import get_advice
-from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, normalise_setting_name
+from redbroker.settings.config import (
+    COMMANDS_ONLY,
+    WORKERS_ONLY,
+    Settings,
+    SettingsError,
+    explain_removal,
+    normalise_setting_name,
+)
 from redbroker.settings.fields import convert_to_setting_unit
 
 log = logging.getLogger(__name__)
@@ -78,7 +85,7 @@ def build_configs[C: ClientConfig](
         elif name in WORKERS_ONLY:
             warn_once(f"{written_name} is a setting of workers, and has no effect in {client}. Fix: remove it.")
         else:
-            hint = _format_hint(model, name, arguments, shared=shared)
+            hint = explain_removal(name) or _format_hint(model, name, arguments, shared=shared)
             raise SettingsError(f"{written_name} is not a setting of {client}{hint}")
     if storage_url is not None:
         storage_settings["storage_url"] = storage_url

@@ -26,9 +26,9 @@ from redbroker.client.keywords import ConnectionSettings
 from redbroker.client.tracing import load_for_sending, load_opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
-from redbroker.engine.startup import preload, preload_reading
-from redbroker.engine.storage_url import format_storage_name, is_kafka
-from redbroker.settings.config import DEFAULTS, NotGiven, Settings, SettingsError
+from redbroker.engine.startup import list_start_warnings, preload, preload_reading, refuse_lossy_storage
+from redbroker.engine.storage_url import is_kafka
+from redbroker.settings.config import DEFAULTS, Settings, SettingsError
 
 if TYPE_CHECKING:
     from redbroker.engine.extensions import Extensions
@@ -56,6 +56,8 @@ class Connection:
     """The name of the app that uses it."""
     logs_risks = True
     """Whether it logs what can be lost with the settings of the Redis servers."""
+    refuses_lossy_storage = True
+    """Whether its producers refuse a Redis that is known to lose data."""
 
     def __init__(self, storage: str | Settings | None = None, **settings: Unpack[ConnectionSettings]) -> None:
         """Read the settings, and import the modules that connecting needs. Only `async with` connects."""
@@ -78,6 +80,20 @@ class Connection:
         if self._wait_for_owner is not None:
             await self._wait_for_owner()
 
+    async def _refuse_lossy_storage(self) -> None:
+        """Raise `LossyStorageError` if Redis is known to lose data. With kafka://, the workers have checked that."""
+        engine = self.engine
+        if not (isinstance(engine, Engine) and self.refuses_lossy_storage):
+            return
+        try:
+            remaining_risks = await refuse_lossy_storage(engine)
+        except KafkaError as error:
+            omit_traceback(error)
+            raise
+        if self.logs_risks:
+            for risk in remaining_risks:
+                warn_once(str(risk))
+
     @property
     def engine(self) -> ClientEngine:
         """The open engine. Raises RuntimeError outside `async with`."""
@@ -89,13 +105,6 @@ class Connection:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
         load_for_sending()  # before any timeout runs
-        if self.api == "sdk" and self.logs_risks and isinstance(self.settings.storage_url, NotGiven):
-            storage_name = format_storage_name(self.settings.storage_url)
-            warn_once(
-                f"No storage address is given, so this process uses {storage_name}. Other"
-                " machines and containers get none of its records and jobs. Fix: set REDBROKER_STORAGE_URL to"
-                " redis://HOST:PORT, or to embedded: if you want this."
-            )
         try:
             if is_kafka(self.settings.storage_url):
                 await self._connect_to_brokers()
@@ -129,7 +138,7 @@ class Connection:
         engine.troubles = self._troubles
         self._context = context
         if self.logs_risks:
-            for risk in engine.risks:
+            for risk in list_start_warnings(engine):
                 warn_once(str(risk))
         if self.api == "sdk":
             process = f"app {socket.gethostname()} (pid {os.getpid()})"

@@ -48,8 +48,9 @@ class ConnectionSettings(ClientSettings, total=False):
     """Verify the certificate of the Redis server."""
     replicas: int | None
     """Replicas per Redis master. If unset: the number that the cluster or Sentinel reports, or the most ever seen."""
-    strict: bool
-    """Do not start if a check of the Redis servers finds a risk of data loss."""
+    storage_disposable: bool
+    """The data may be lost, as in development. Otherwise workers, services and senders refuse a Redis with an allkeys-…
+    policy, or one that has no append-only file and has never had a replica."""
     app_http: str | None
     """HOST:PORT on which `app.run()` of the SDK serves its probes and metrics, for example 0.0.0.0:8080. If unset, it
     opens no port. Workers, and apps that start in another way, ignore it."""

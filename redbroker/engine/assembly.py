@@ -14,7 +14,7 @@ from redbroker.engine import Engine
 from redbroker.engine.health.findings import Finding
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.durability import Durability
-from redbroker.engine.redis.checks import check_topics, reject_risks
+from redbroker.engine.redis.checks import check_topics
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.neighbours import check_shared
 from redbroker.engine.redis.notifications import RedisNotifications
@@ -36,10 +36,6 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-UNCHECKED_CONFIG_WARNING = (
-    "strict: the Redis user may not run CONFIG GET, so appendfsync and other settings of Redis are not checked."
-    " Run `redbroker doctor` once as an administrator of Redis, or check them in the provider's console."
-)
 MEMORY_CLUSTER_ID = "in-memory-cluster-0000"
 
 
@@ -73,10 +69,6 @@ async def open_engine(settings: Settings, extensions: Extensions, storage: Redis
             check_shared(storage), inspect(storage, settings, durability)
         )
         server_findings.extend([*sharing_findings, *settings_findings])
-        if settings.strict:
-            if not storage.config_access.can_read:
-                log.warning(UNCHECKED_CONFIG_WARNING)
-            reject_risks(settings_findings)  # without `sharing_findings`: `strict` accepts a shared database
 
     notifications = RedisNotifications(storage, settings)
     lifetime.at_end(notifications.close)

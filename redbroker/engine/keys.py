@@ -194,6 +194,7 @@ Cluster: rb:{meta}:…
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
     taken          hash     worker -> the changes that it is writing, see take_changes.lua
     replicas       hash     `recognized`: the greatest number of replicas that were seen at the same time
+    replicated     hash     the masters without an append-only file that have had a replica, see redis/lossy_masters.py
     changes        channel  "topics", "workers" or "security" when their version changes; "unlogged" when it grows
 
 
@@ -432,6 +433,7 @@ class MetaKeys:
         "reads",
         "renames",
         "replicas",
+        "replicated",
         "streams",
         "taken",
         "tier",
@@ -468,6 +470,7 @@ class MetaKeys:
         self.demands = f"{stem}demands".encode()
         self.demand_totals = f"{stem}demand_totals".encode()
         self.replicas = f"{stem}replicas".encode()
+        self.replicated = f"{stem}replicated".encode()
         self.changes = f"{stem}changes".encode()
         self.transactional_ids = f"{stem}transactional_ids".encode()
         self.transactional_id_creators = f"{stem}transactional_id_creators".encode()

@@ -51,6 +51,11 @@ WORKERS_ONLY = frozenset(
 )  # fmt: skip
 """Settings that only workers and voters use. The SDK uses the others, too, except `COMMANDS_ONLY`."""
 COMMANDS_ONLY = frozenset({"bootstrap_server"})
+REMOVED_SETTINGS = {
+    "strict": "a Redis that is known to lose data is always refused, unless you set storage_disposable=true; fix:"
+    " remove it. To stop a deploy at any other risk, run `redbroker doctor` before it",
+}
+"""What to tell somebody who still sets one of them."""
 
 
 class SettingsError(ValueError):
@@ -133,7 +138,8 @@ class Settings(ClusterRules, InnerLimits):
         finalize=parsers.normalise_url,
         description="Redis server that stores all data: embedded:[DIR] (default folder: ~/.local/share/redbroker),"
         " redis://, rediss://, unix://, redis+sentinel://H:P,H:P/NAME or redis+voters://H:P,H:P,H:P. A Redis Cluster is"
-        " detected automatically. The SDK also takes kafka://H:P,H:P, for workers or Apache Kafka.",
+        " detected automatically. The SDK also takes kafka://H:P,H:P, for workers or Apache Kafka. It is required,"
+        " unless a server runs in the default folder, as that of `redbroker dev`.",
     )
     storage_username: str | None = field(None, description="Redis user, if storage_url has none.")
     storage_password_file: Path | None = field(
@@ -190,7 +196,11 @@ class Settings(ClusterRules, InnerLimits):
         description="Replicas per Redis master. If unset: the number that the cluster or Sentinel reports, or the"
         " most ever seen.",
     )
-    strict: bool = field(False, description="Do not start if a check of the Redis servers finds a risk of data loss.")
+    storage_disposable: bool = field(
+        False,
+        description="The data may be lost, as in development. Otherwise workers, services and senders refuse a Redis"
+        " with an allkeys-… policy, or one that has no append-only file and has never had a replica.",
+    )
 
     # --- Kafka port and HTTP port ----------------------------------------------------------------------------
     host: str = field("127.0.0.1", finalize=parsers.parse_host, description="Address that the Kafka port listens on.")
@@ -413,7 +423,7 @@ class Settings(ClusterRules, InnerLimits):
             if name.startswith(ENV_PREFIX) and normalise_setting_name(name) not in valid_names:
                 unprefixed = name.removeprefix(ENV_PREFIX)
                 suggestion = suggest_similar_name(unprefixed, map(str.upper, cls.model_fields), prefix=ENV_PREFIX)
-                raise SettingsError(f"{name} is not a setting{suggestion}")
+                raise SettingsError(f"{name} is not a setting{explain_removal(name) or suggestion}")
         set_flags = {name: value for name, value in flags.items() if value is not None}
         return cls(**set_flags)
 
@@ -425,6 +435,12 @@ DEFAULTS = {name: definition.default for name, definition in Settings.model_fiel
 def normalise_setting_name(spelling: str) -> str:
     """Return the name of a setting in its normal spelling: `port` for `REDBROKER_PORT` and `Port`."""
     return spelling.lower().replace("-", "_").removeprefix(ENV_PREFIX.lower())
+
+
+def explain_removal(spelling: str) -> str:
+    """Return the end of the error for a setting that no longer exists; an empty string for any other name."""
+    advice = REMOVED_SETTINGS.get(normalise_setting_name(spelling))
+    return "" if advice is None else f": {advice}."
 
 
 def _normalise_names(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -490,7 +506,8 @@ def _parse_setting(name: str, value: object) -> object:
     """Convert a value to the type of the setting `name`. Raises `SettingsError`, which does not show a secret."""
     definition = Settings.model_fields.get(name)
     if definition is None:
-        raise SettingsError(f"{name} is not a setting{suggest_similar_name(name, Settings.model_fields)}")
+        hint = explain_removal(name) or suggest_similar_name(name, Settings.model_fields)
+        raise SettingsError(f"{name} is not a setting{hint}")
     try:
         return definition.parse(value)
     except ValueError as reason:

@@ -125,8 +125,8 @@ def test_servers_are_checked_even_if_the_list_of_topics_was_evicted() -> None:
     assert "maxmemory-policy is allkeys-lru" in result.out  # why it was lost
 
 
-def test_the_setting_strict_does_not_stop_the_doctor(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("REDBROKER_STRICT", "1")
+def test_a_redis_that_workers_refuse_does_not_stop_the_doctor(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDBROKER_STORAGE_DISPOSABLE", "false")
     result = command("doctor", "--storage", valkey.url)
     assert result.code == 3
     assert "appendonly is no" in result.out

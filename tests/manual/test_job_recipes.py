@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
-EXPECTED_WARNING = re.compile("the bank does not know|the mail server does not answer|torn|appendonly is no")
+EXPECTED_WARNING = re.compile("the bank does not know|the mail server does not answer|torn")
 
 
 def read_keywords(guide: str, call: str) -> dict[str, Any]:

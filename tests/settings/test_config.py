@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from redbroker import RedBroker
 from redbroker.settings.config import Settings, SettingsError
 
 
@@ -17,8 +18,20 @@ def error(**settings: object) -> str:
 @pytest.fixture
 def file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """The file with the settings. It does not exist yet."""
+    monkeypatch.delenv("REDBROKER_STORAGE_URL")
     monkeypatch.setenv("REDBROKER_CONFIG", str(tmp_path / "redbroker.toml"))
     return tmp_path / "redbroker.toml"
+
+
+def test_who_still_sets_strict_is_told_what_replaces_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    advice = "is not a setting.*storage_disposable=true; fix: remove it"
+    with pytest.raises(SettingsError, match=advice):
+        Settings(strict=True)
+    with pytest.raises(SettingsError, match=advice):
+        RedBroker(strict=True)  # type: ignore[call-arg]
+    monkeypatch.setenv("REDBROKER_STRICT", "true")
+    with pytest.raises(SettingsError, match=advice):
+        Settings.load()
 
 
 def test_a_misspelt_variable_suggests_the_right_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@
 import contextlib
 import functools
 import itertools
+import os
 import shutil
 import signal
 import socket
@@ -24,6 +25,10 @@ START_S = 60.0
 FIRST_DELAY_S = 0.01
 DELAY_S_MAX = 0.1
 PORTS = 500  # of one process
+
+# These servers keep nothing, so all processes of tests, fault runs and benchmarks need this setting. The name is in
+# lower case, because the last release rejects unknown variables only in upper case. A test can override it with those.
+os.environ["redbroker_storage_disposable"] = "true"  # noqa: SIM112
 
 
 def valkey_binary() -> str:
@@ -227,6 +232,15 @@ def started(servers: list[Server]) -> Iterator[list[Server]]:
     finally:
         for server in servers:
             server.close()
+
+
+@contextlib.contextmanager
+def beside_dev() -> Iterator[None]:
+    """Run the embedded server of the default folder, as `redbroker dev` does. Processes without an address join it."""
+    from redbroker.blocking import Admin  # programs without RedBroker import this module, too
+
+    with Admin("embedded:"):
+        yield
 
 
 def wait_until(condition: Any, timeout_s: float = 30.0, what: str = "") -> None:

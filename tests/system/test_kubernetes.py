@@ -212,6 +212,8 @@ def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_pa
     stored = {"redbroker-tls": secret_of(authority), "redbroker": passwords | {"redis-ca.crt": of_redis.ca.read_text()}}
     files = of_redis.issue("redis", "localhost")
     master = Server(
+        "--appendonly",
+        "yes",
         "--tls-port",
         str(tls_port),
         "--tls-cert-file",

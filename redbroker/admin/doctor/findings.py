@@ -85,7 +85,6 @@ async def examine(
     With `uses_bucket`, the bucket of tiered topics is tested, too. With `finds_problems`, the facts get `problems`.
     If the engine cannot open the storage, its servers are checked anyway: their settings are often the cause.
     """
-    settings = settings.model_copy(update={"strict": False})  # strict stops at the first risk
     facts: StorageFacts = {"storage": format_storage_name(settings.storage_url)}
     try:
         async with Engine.open(settings, engine_extensions) as engine:

@@ -29,7 +29,7 @@ from redbroker.app.sending.late_start import LateStart, is_server_process
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.client.connection import preload_for_reading
 from redbroker.client.consumer.config import ConsumerConfig
@@ -38,7 +38,7 @@ from redbroker.client.producer.producer import Producer
 from redbroker.engine.health.outage import Outage
 from redbroker.engine.reports.service_reporter import Counters
 from redbroker.engine.reports.service_reports import PENDING, Flow
-from redbroker.engine.startup import wait_for_storage
+from redbroker.engine.startup import LossyStorageError, wait_for_storage
 from redbroker.engine.storage_url import format_storage_name, is_embedded, is_kafka
 from redbroker.settings.config import NotGivenNumber, Settings
 
@@ -330,6 +330,11 @@ class Instance:
         return self.is_lifespan or is_server_process()
 
     @property
+    def _is_in_web_server(self) -> bool:
+        """Whether the program serves something else than this app, which `app.run()` does not."""
+        return self._is_in_server and not self.owns_event_loop
+
+    @property
     def _is_service(self) -> bool:
         """Whether an end without a stop is a crash. A program that only sends may simply exit."""
         return not self.only_sends and (self._declared.has_work or self.owns_event_loop)
@@ -375,7 +380,7 @@ class Instance:
         if not self._is_shared:
             await wait_for(lambda: stack.enter_async_context(self.connection))
         self.producer = Producer(self.connection, **declared.config.explicit_settings_for(ProducerConfig))
-        await wait_for(self.producer.__aenter__)
+        await wait_for(partial(self._open_producer, can_go_on=outage is not None))
         await wait_for(self._open_call_producer)
         self.connection._service_name = self.service_name
         self._counters = ServiceCounters(self.service_name, sender, self.producer)
@@ -456,6 +461,21 @@ class Instance:
         ]
         return flows
 
+    async def _open_producer(self, *, can_go_on: bool) -> None:
+        """Open the producer, which refuses a Redis that is known to lose data.
+
+        `can_go_on` means that the program may run before this succeeds. If it runs already, or is a web server with an
+        outbox, a refusal is raised as a temporary error, so that the app waits until Redis is fixed.
+        """
+        try:
+            await self.producer.__aenter__()
+        except LossyStorageError as refusal:
+            has_gone_on = self._sender.late_start is not None
+            serves_with_outbox = self._is_in_web_server and self._declared.relay is not None
+            if can_go_on and (has_gone_on or serves_with_outbox):
+                raise KafkaError(ErrorCode.BROKER_NOT_AVAILABLE, refusal.message) from None
+            raise
+
     async def _open_call_producer(self) -> None:
         """Open the producer for the sends of handlers and jobs. It has no time limits, so an outage fails none.
 
@@ -499,7 +519,7 @@ class Instance:
         """Return whether the program is of use without its server, and has no limit for its wait from the user."""
         has_own_server_connection = not (self._is_shared or is_embedded(settings.storage_url))
         has_limit = not isinstance(settings.storage_start_ms, NotGivenNumber)
-        is_of_use = self._declared.relay is not None or (self._is_in_server and not self.owns_event_loop)
+        is_of_use = self._declared.relay is not None or self._is_in_web_server
         return is_of_use and has_own_server_connection and not has_limit
 
     async def _is_reachable(self) -> bool:

@@ -69,6 +69,7 @@ class MemoryConnection(Connection):
     """A connection whose engine stores everything in this process. It has the app's settings and the test's clock."""
 
     _is_on_map = False
+    refuses_lossy_storage = False  # a test must not count as a start with the app's address
 
     def __init__(self, clock: ManualClock, settings: Settings) -> None:
         super().__init__("embedded:")

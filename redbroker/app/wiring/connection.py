@@ -8,8 +8,8 @@ class Connection(CoreConnection):
     """A connection to the storage that several clients of a process share.
 
     `storage` is a URL such as `redis://localhost:6379`, or a `Settings` object. The default URL is
-    `REDBROKER_STORAGE_URL`, or `embedded:` if that is unset. With `kafka://HOST:PORT`, it connects to workers or to
-    Apache Kafka. Settings of the storage belong here, and not to the clients that share the connection:
+    `REDBROKER_STORAGE_URL`. With `kafka://HOST:PORT`, it connects to workers or to Apache Kafka. Settings of the
+    storage belong here, and not to the clients that share the connection:
 
         async with Connection("redis://localhost:6379", key_prefix="shop") as connection:
             async with Producer(connection) as producer, Consumer("orders", storage=connection) as consumer:

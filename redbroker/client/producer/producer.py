@@ -83,6 +83,7 @@ class Producer:
                 await self._connection._wait_until_shareable()
             else:
                 await stack.enter_async_context(self._connection)
+            await self._connection._refuse_lossy_storage()
             engine = self._connection.engine
             if self.config.preload_topics and not engine.topics.is_listed:
                 await engine.topics.catch_up(())

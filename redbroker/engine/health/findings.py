@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
+Kind = Literal["", "failed_start", "evicts_any_key", "no_append_only_file", "lazy_fsync"]
+
 
 @dataclass(frozen=True, slots=True)
 class Finding:
@@ -19,13 +21,18 @@ class Finding:
     """The consequence: what can be lost or go wrong because of it."""
     fix: str = ""
     is_tolerated: bool = False
-    """Whether this risk is only reported: it neither stops a start with `strict`, nor makes `redbroker doctor` fail."""
+    """Whether this risk is only reported: it does not make `redbroker doctor` fail."""
     problem_kind: str = field(default="", compare=False)
     """The kind of the problem that says the same, if there is one."""
-    kind: Literal["", "failed_start", "no_append_only_file", "lazy_fsync"] = field(default="", compare=False)
+    kind: Kind = field(default="", compare=False)
     """What was found, for the few findings that other code treats specially. No code may read that from `sentence`."""
     slot: int | None = field(default=None, compare=False)
     """The slot that is open, if it is about one."""
+
+    @property
+    def may_refuse_start(self) -> bool:
+        """Whether a master with this finding can keep a process that writes from starting."""
+        return self.kind in ("evicts_any_key", "no_append_only_file")
 
     def __str__(self) -> str:
         """Format the finding as `<server>: <what was found>: <its consequence>. Fix: <fix>`."""

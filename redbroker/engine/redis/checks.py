@@ -1,6 +1,6 @@
 """Rules about the settings of a Redis server: what can be lost with each, and the command that fixes it.
 
-A risk can lose acknowledged records; with the setting `strict`, it stops a worker. `redbroker doctor` also shows notes.
+A risk can lose acknowledged records. `lossy_masters.py` says which refuse a start. `redbroker doctor` also shows notes.
 All functions are pure. `inspection.py` reads the settings from the servers.
 """
 
@@ -198,7 +198,7 @@ def _check_eviction(server: str, config: Mapping[str, str]) -> Iterable[Finding]
         fix = "CONFIG SET maxmemory-policy noeviction"
         if policy.startswith("allkeys"):
             consequence = "Redis may delete whole partitions to free memory"
-            yield Finding("risk", server, sentence, consequence, fix)
+            yield Finding("risk", server, sentence, consequence, fix, kind="evicts_any_key")
         else:
             consequence = "Redis may evict reports about jobs, and the results of jobs that were stored with an expiry"
             yield Finding("note", server, sentence, consequence, "if no cache uses this server, choose noeviction")
@@ -208,6 +208,8 @@ def _check_persistence(
     server: str, info: Mapping[str, str], config: Mapping[str, str], embedded: bool, *, voters: bool
 ) -> Iterable[Finding]:
     """Yield findings about the append-only file: whether it is on, how often it is synced, and failed writes."""
+    if info.get("os") == "Amazon MemoryDB":  # it stores each write in a log of its own, before it replies
+        return
     if config["appendonly"] == "no":
         yield Finding(
             "risk",
@@ -475,11 +477,3 @@ def check_topics(
             )
         )
     return findings
-
-
-def reject_risks(findings: Iterable[Finding]) -> None:
-    """Raise `StorageError` if one of the findings is a risk. Call it only if the setting `strict` is on."""
-    risks = [finding for finding in findings if finding.level == "risk" and not finding.is_tolerated]
-    if risks:
-        more = f" ({len(risks) - 1} more)" if len(risks) > 1 else ""
-        raise StorageError(ErrorCode.POLICY_VIOLATION, f"strict is set, and records are at risk{more}: {risks[0]}")

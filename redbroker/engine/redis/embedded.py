@@ -118,6 +118,15 @@ class EmbeddedServer:
                 presence = await self._launch()
             self._presence = presence
 
+    async def join(self) -> bool:
+        """Connect to the server in the folder if one runs, and return whether it does. Raises `StorageError`."""
+        if not os.path.exists(self.directory / SOCKET):  # noqa: ASYNC240 - a local folder
+            return False
+        self._prepare_folder()
+        async with self._lock_folder():
+            self._presence = await self._connect()
+        return self._presence is not None
+
     async def watch(self) -> None:
         """Start the server again if it dies, unless another process does. Never returns."""
         await repeat_after("The restart of the embedded server", self._restart, self._wait_for_death)

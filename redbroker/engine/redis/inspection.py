@@ -53,7 +53,7 @@ async def inspect(storage: RedisStorage, settings: Settings, durability: Durabil
     """Check every master and its replicas, risks first. Raises `StorageError` if a server is too old.
 
     `durability` has the number of replicas that each master should have. An unreachable master is a risk, because the
-    others can still be used. If all are unreachable, or with `strict`, its error is raised.
+    others can still be used. If all are unreachable, its error is raised.
     """
     slots = storage.slots()
     config_names = _select_config_names(storage)
@@ -69,7 +69,7 @@ async def inspect(storage: RedisStorage, settings: Settings, durability: Durabil
     all_unreachable = all(isinstance(reply, KafkaError) for reply in infos.values())
     for server, info_reply in infos.items():
         if isinstance(info_reply, KafkaError):
-            if settings.strict or all_unreachable or not info_reply.retriable:
+            if all_unreachable or not info_reply.retriable:
                 raise info_reply
             findings.append(_describe_unreachable_master(server, info_reply))
             continue
@@ -260,7 +260,7 @@ def _check_for_voters(
 
 
 async def check_quorum(storage: Storage) -> list[Finding]:
-    """Check the voters, and the copies of each shard. Even with `strict`, these findings do not stop a worker."""
+    """Check the voters, and the copies of each shard."""
     if storage.quorum is None:
         return []
     redis = cast("RedisStorage", storage)

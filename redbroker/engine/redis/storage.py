@@ -363,6 +363,10 @@ class RedisStorage:
         """Send one command to every master. Returns the calls by address; each ends, or fails, on its own."""
         return {server: self._send(slot, command, fail_fast) for server, slot in self.slots().items()}
 
+    def call_slot(self, slot: int, *command: Argument) -> asyncio.Future[Any]:
+        """Send one command to the master of a slot."""
+        return self._send(slot, command, fail_fast=False)
+
     def slots(self) -> dict[str, int]:
         """Return one slot of each master, by the master's address."""
         return self._routes.get_slot_by_master()

@@ -12,7 +12,6 @@ from redbroker.engine.redis.checks import (
     check_server,
     check_topics,
     check_version,
-    reject_risks,
     reword_without_config_set,
 )
 from redbroker.engine.storage import StorageError
@@ -165,10 +164,9 @@ def test_a_new_enough_server_is_accepted(version):
     check_version("a:1", {"redis_version": version})
 
 
-def test_strict_rejects_risks_but_not_notes():
-    reject_risks(findings(config={"appendfsync": "everysec"}))
-    with pytest.raises(StorageError, match=r"strict is set, and records are at risk \(1 more\): a:1: maxmemory-policy"):
-        reject_risks(findings(config={"appendonly": "no", "maxmemory-policy": "allkeys-lru"}))
+def test_memorydb_needs_no_append_only_file():
+    info = GOOD_INFO | {"aof_enabled": "0", "os": "Amazon MemoryDB"}
+    assert not [finding for finding in check_server("a:1", info, None, Settings()) if finding.level == "risk"]
 
 
 def test_a_user_without_config_set_is_not_advised_to_turn_on_appendonly_by_a_restart() -> None:

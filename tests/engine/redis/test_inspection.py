@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 import pytest
 
-from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.inspection import inspect
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster, a_master
@@ -56,6 +55,3 @@ async def test_an_unreachable_master_is_a_risk_and_the_others_are_checked(is_awa
             assert {each.server for each in found} == {node.address for node in cluster.nodes}
             [risk] = [each for each in found if each.server == away.address]
             assert (risk.level, "could not be checked" in risk.sentence) == ("risk", True)
-            with pytest.raises(KafkaError) as rejected:
-                await inspect(storage, settings.model_copy(update={"strict": True}))
-            assert rejected.value.retriable

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import Connection, RedBroker
+from redbroker import Producer, RedBroker
 from redbroker.admin.doctor.findings import examine
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.engine import EXTENSIONS, open_engine
@@ -127,7 +127,7 @@ async def test_a_shared_database_is_a_risk_that_stops_nothing(server: Server, ca
     assert "cache.clear()" in risk and "another database" in risk and "session-" not in risk
     server.command("CONFIG", "SET", "appendonly", "yes")
     try:
-        async with Connection(server.url, strict=True):
+        async with Producer(server.url, storage_disposable=False):
             assert risk in caplog.messages
     finally:
         server.command("CONFIG", "SET", "appendonly", "no")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import redbroker.engine
-from redbroker import Consumer, Producer
+from redbroker import Consumer, KafkaError, Producer
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis import permissions
@@ -121,16 +121,16 @@ async def test_a_missing_right_is_named_before_anything_is_written(redis7: Serve
         redis7.command("ACL", "DELUSER", "redbroker-app")
 
 
-async def test_strict_reports_that_the_settings_of_redis_cannot_be_read(caplog: pytest.LogCaptureFixture) -> None:
-    with Server("--appendonly", "yes") as server:
+async def test_an_app_checks_redis_without_a_command_that_its_user_may_not_run() -> None:
+    with Server() as server:
         server.command(*command("doctor", "--redis-acl", "app").out.split(), ">secret")
         url = f"redis://redbroker-app:secret@{server.address}"
-        async with open_engine(Settings(storage_url=url, strict=True)):
-            assert "strict: the Redis user may not run CONFIG GET" in caplog.text
+        with pytest.raises(KafkaError, match=r"appendonly is no: .* let an administrator run CONFIG SET appendonly"):
+            await Producer(url, storage_disposable=False).__aenter__()
         assert server.command("ACL", "LOG") == []
 
 
-async def test_managed_services_may_remove_all_administrative_commands(caplog: pytest.LogCaptureFixture) -> None:
+async def test_managed_services_may_remove_all_administrative_commands() -> None:
     """These are all commands that ElastiCache, MemoryDB, Memorystore or Aiven remove from a single server."""
     removed = (
         "ACL", "BGREWRITEAOF", "BGSAVE", "CLIENT", "CLUSTER", "COMMAND", "CONFIG", "DEBUG", "FAILOVER", "LASTSAVE",
@@ -138,10 +138,12 @@ async def test_managed_services_may_remove_all_administrative_commands(caplog: p
     )  # fmt: skip
     options = [word for name in removed for word in ("--rename-command", name, "")]
     with Server("--appendonly", "yes", *options) as server:
-        async with Producer(server.url, strict=True) as producer, Consumer("orders", storage=server.url) as consumer:
+        async with (
+            Producer(server.url, storage_disposable=False) as producer,
+            Consumer("orders", storage=server.url) as consumer,
+        ):
             await producer.send("orders", b"1")
             assert (await anext(aiter(consumer))).value == b"1"
-        assert "strict: the Redis user may not run CONFIG GET" in caplog.text
 
 
 async def test_a_replica_without_the_same_user_is_reported() -> None:

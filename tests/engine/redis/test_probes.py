@@ -247,10 +247,12 @@ async def test_doctor_changes_no_data(valkey: Server) -> None:
 async def test_without_config_the_advice_is_what_a_provider_allows() -> None:
     options = ("--rename-command", "CONFIG", "", "--maxmemory-policy", "volatile-lru")
     with Server(*options) as master:
-        assert "appendonly is no" in await refusal(master.url, strict=True)
+        with pytest.raises(KafkaError, match=r"appendonly is no: .* provider's console"):
+            await Producer(master.url, storage_disposable=False).__aenter__()
         with started([Server(*options, "--replicaof", f"127.0.0.1 {master.port}")]):
             in_step(master)
-            assert not await refusal(master.url, strict=True)
+            async with Producer(master.url, storage_disposable=False):
+                pass
             _, found = await examine(Settings(storage_url=master.url), EXTENSIONS, ADMIN_EXTENSIONS)
     assert not [each for each in found if "CONFIG SET" in str(each) or each.level == "risk"]
     assert any("provider's console" in each.fix for each in found if each.sentence == "maxmemory is not set")

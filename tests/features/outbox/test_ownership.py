@@ -20,7 +20,7 @@ from redbroker.features.outbox.clusters import Cluster, TableState, decide
 from tests.features.outbox.virtual_table import VirtualTable
 from tests.support.outbox_service import column
 from tests.support.repetitions import seeds
-from tests.support.servers import Server
+from tests.support.servers import Server, beside_dev
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
 
@@ -96,6 +96,14 @@ def short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     warn_once.cache_clear()
 
 
+@pytest.fixture
+def no_address(short_delays: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Let apps run without an address."""
+    monkeypatch.delenv("REDBROKER_STORAGE_URL")
+    with beside_dev():
+        yield
+
+
 @pytest.fixture(scope="module")
 def second_redis() -> Iterator[Server]:
     with Server() as server:
@@ -103,6 +111,7 @@ def second_redis() -> Iterator[Server]:
 
 
 @pytest.mark.parametrize("seed", seeds(quick=1, total=10))
+@pytest.mark.usefixtures("no_address")
 async def test_no_other_process_takes_an_event_of_the_service(
     valkey: Server, second_redis: Server, engine: sa.Engine, seed: int
 ) -> None:
@@ -221,6 +230,7 @@ async def test_redis_and_the_kafka_port_are_one_cluster(valkey: Server, engine: 
 
 
 @pytest.mark.parametrize("driver", ["psycopg2"])
+@pytest.mark.usefixtures("no_address")
 async def test_a_process_without_an_address_never_claims_a_table(valkey: Server, engine: sa.Engine) -> None:
     service = Process(engine, valkey.url)
     script = Process(engine, None)
@@ -242,6 +252,7 @@ async def store_without_relay(headers: dict[str, str]) -> None:
         await orders.send("earlier", headers=headers)
 
 
+@pytest.mark.usefixtures("no_address")
 async def test_a_service_without_an_address_sends_its_rows_without_an_origin(valkey: Server, engine: sa.Engine) -> None:
     await store_without_relay({"outbox-id": "orders/1"})
     service = Process(engine, None)
@@ -253,6 +264,7 @@ async def test_a_service_without_an_address_sends_its_rows_without_an_origin(val
     assert "no storage address" in await service.be_refused()
 
 
+@pytest.mark.usefixtures("no_address")
 async def test_what_a_script_has_sent_gives_it_no_rows_without_an_origin(valkey: Server, engine: sa.Engine) -> None:
     await store_without_relay({"other": "header"})
     script = Process(engine, None)
@@ -264,6 +276,7 @@ async def test_what_a_script_has_sent_gives_it_no_rows_without_an_origin(valkey:
     assert service.arrived == {"a", "b"}
 
 
+@pytest.mark.usefixtures("no_address")
 async def test_a_service_without_an_address_keeps_its_rows_with_a_new_host_name(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,6 +289,7 @@ async def test_a_service_without_an_address_keeps_its_rows_with_a_new_host_name(
     assert service.arrived == {"a", "before", "b"}
 
 
+@pytest.mark.usefixtures("no_address")
 async def test_a_row_of_another_storage_is_not_overtaken(engine: sa.Engine) -> None:
     script = Process(engine, None)
     async with script.app:
@@ -401,6 +415,7 @@ async def test_a_test_cancels_its_job_in_the_table_of_a_service(
         assert await in_test.app.job(job_id).cancel()
 
 
+@pytest.mark.usefixtures("no_address")
 async def test_a_row_that_a_test_has_left_does_not_stop_a_service_without_an_address(
     in_test: Process, engine: sa.Engine
 ) -> None:

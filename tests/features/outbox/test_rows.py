@@ -100,7 +100,11 @@ def test_nothing_is_discarded_without_consent(
         assert len(column(engine, "SELECT id FROM redbroker_outbox")) == remaining_count
 
 
-def test_move_gives_the_table_to_the_cluster_of_the_app(install: Install, valkey: Server, engine: sa.Engine) -> None:
+def test_move_gives_the_table_to_the_cluster_of_the_app(
+    install: Install, valkey: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("REDBROKER_STORAGE_URL")
+
     async def reach_state(app: RedBroker, state: str) -> None:
         async with app:
             await until(lambda: app.health()["outbox"]["state"] == state)

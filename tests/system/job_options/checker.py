@@ -14,7 +14,7 @@ PAUSE_S = 2
 """The help of `queue pause` says that it takes so long."""
 IDLE_S = 3
 """A job that can start does so within this time. It is longer than the backoffs and the spans of the rates."""
-EXPECTED_WARNING = re.compile(r"planned|appendonly is no|the outage|still ran after drain_s|TimeoutError|SoftTimeout")
+EXPECTED_WARNING = re.compile(r"planned|the outage|still ran after drain_s|TimeoutError|SoftTimeout")
 
 
 def has_failed(run: Run) -> bool:

@@ -33,6 +33,7 @@ def leave_app(control: socket.socket) -> None:
     forget_exit_functions()
     _disconnect(control)
     Connection.logs_risks = False  # the app logs them; each child that sends would repeat it
+    Connection.refuses_lossy_storage = False  # the app checks it at its start, which is after this fork
     KEPT_FROM_PARENT.append(forget_connections())
     if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
         sys.stdout.reconfigure(line_buffering=True)  # a child that is killed would lose its buffer
