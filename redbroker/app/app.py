@@ -352,10 +352,8 @@ class RedBroker(StreamSources):
                   connection is spare, and otherwise waits 20 ms; on PostgreSQL, 500 ms after a minute without events.
                   Above 100 events a second, it lets rows gather for up to 20 ms, or 100 ms in a busy process
         lock      if the process that sends dies or hangs, another one continues after this time
-        strict    refuse what by default only logs a warning. `add` raises if it knows that `send` would reject an
-                  event, as too large. `add` and `is_new` raise if a session has two connections to the database, or
-                  if the query of its URL names another database. After Redis has lost all its data, the relay waits
-                  for `redbroker outbox move`; with `kafka://`, only once the workers have restarted
+        strict    after Redis has lost all its data, the relay waits for `redbroker outbox move`; with `kafka://`, only
+                  once the workers have restarted
 
         Raises RuntimeError if the app is running, ValueError if it has an outbox already, and `SettingsError` with
         `acks=0` or `acks=1`. Raises TypeError or ValueError for an unsupported `database`. See docs/guides/outbox.md.

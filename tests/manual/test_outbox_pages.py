@@ -64,8 +64,7 @@ async def test_an_async_session_stores_an_order_with_its_event(names: dict[str, 
 
 
 async def test_an_inserted_row_adds_its_event_and_a_rollback_undoes_a_savepoint(names: dict[str, Any]) -> None:
-    run_examples(names, read_examples("guides/outbox.md")[0], *read_examples("reference/details/outbox.md"))
-    names["engine"].dispose()  # the listener applies only to new connections
+    run_examples(names, read_examples("guides/outbox.md")[0])
 
     @sa.event.listens_for(names["Order"], "after_insert")
     def announce(_mapper: Any, connection: sa.Connection, order: Any) -> None:

@@ -11,6 +11,12 @@ from redbroker import RedBroker
 from redbroker.features.outbox import dispatcher
 from redbroker.features.outbox.database import Statements
 from redbroker.features.outbox.events import Event, send_event
+from redbroker.features.outbox.outbox import Outbox
+
+
+def ignore_topic_limits(outbox: Outbox) -> None:
+    """Let `add` accept each event, like a process that is not connected, and so does not know the topic's limits."""
+    vars(outbox._checks)["check"] = lambda _event: None
 
 
 class Service:
@@ -21,6 +27,7 @@ class Service:
         configs = {"max.message.bytes": 2_000}
         self.topics = {name: self.app.topic(name, key=str, value=str, configs=configs) for name in ("orders", "audit")}
         self.outbox = self.app.outbox(database, poll=poll, **options)
+        ignore_topic_limits(self.outbox)
 
     def add(self, db: Any, *values: str, topic: str = "orders") -> None:
         for value in values:

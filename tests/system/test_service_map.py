@@ -22,6 +22,7 @@ from redbroker.engine.reports.outage_reports import ReportedOutage, encode_repor
 from redbroker.engine.rules.member_label import build_label
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from tests.support.engines import engine_on
+from tests.support.relays import ignore_topic_limits
 from tests.support.secure_clients import librdkafka
 from tests.support.secure_servers import PASSWORDS
 from tests.support.servers import Server
@@ -198,6 +199,7 @@ async def test_an_outbox_that_was_behind_stays_until_it_is_sent(valkey: Server, 
     shop = RedBroker(valkey.url, service_name="shop")
     orders = shop.topic("orders", key=str, value=str)
     outbox = shop.outbox(database)
+    ignore_topic_limits(outbox)
 
     def list_outboxes(service_map: Any) -> list[tuple[int, int, str]]:
         rows = [row for service in service_map["services"] for row in service["outboxes"]]

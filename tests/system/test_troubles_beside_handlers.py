@@ -22,6 +22,7 @@ from redbroker.engine.reports import service_reporter
 from redbroker.features.outbox import dispatcher
 from redbroker.features.streams.app import runner
 from tests.support.failures import configured
+from tests.support.relays import ignore_topic_limits
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -109,6 +110,7 @@ async def test_a_rejected_event_is_listed_with_its_error_until_it_is_sent(
     app = RedBroker(valkey.url, service_name="shop")
     orders = app.topic("orders", value=bytes)
     outbox = app.outbox(database)
+    ignore_topic_limits(outbox)
     async with app:
         with database.begin() as db:
             outbox.add(db, orders, bytes(range(256)))

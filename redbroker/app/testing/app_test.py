@@ -369,6 +369,9 @@ class AppTest:
 
     async def _stop(self) -> None:
         """Stop all apps, and reset what the test has changed in them."""
+        for host in self._hosts:
+            if host.declared.outbox is not None:
+                host.declared.outbox._find_lost_events()
         await self._stack.aclose()
 
     def _defer_queues(self, instance: Instance) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Protocol, Self
 from redbroker.app.calls.threads import Threads
 from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.connector import Connector
+from redbroker.features.outbox.lost_events import ReportLoss
 from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
 from redbroker.features.outbox.prechecks import Prechecks
 from redbroker.features.outbox.table_schema import TableSchema
@@ -86,24 +87,19 @@ class Database(ABC):
         raise TypeError("The database is not async.")
 
     @abstractmethod
-    def call_in_transaction[T](
-        self, db: Any, function: Callable[[SqlConnection], T], *, strict: bool
-    ) -> T | Awaitable[T]:
+    def call_in_transaction[T](self, db: Any, function: Callable[[SqlConnection], T]) -> T | Awaitable[T]:
         """Call a function with the synchronous connection of the user's transaction `db`. A session is flushed first.
 
-        Return its result, or an awaitable if `db` is async. Raises if `db` is no transaction of this database. With
-        `strict`, a session must not have two connections to it.
+        Return its result, or an awaitable if `db` is async. Raises if `db` is no transaction of this database.
         """
 
-    def run_in_transaction(
-        self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any, strict: bool = False
-    ) -> Any:
+    def run_in_transaction(self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any) -> Any:
         """Run a statement in the transaction `db`. Return `make_result(rows)`, or an awaitable if `db` is async."""
 
         def run(connection: SqlConnection) -> Any:
             return make_result(self.tenant_tables.execute(connection, sql, arguments))
 
-        return self.call_in_transaction(db, run, strict=strict)
+        return self.call_in_transaction(db, run)
 
     def run_in_test_transaction(self, sql: str, *arguments: Any) -> Rows | None:
         """Run a statement in the transaction in which the library runs this thread's test. Return None without one."""
@@ -113,10 +109,16 @@ class Database(ABC):
         """Set up what `store_event` needs. An outbox calls this when it is declared."""
 
     def store_event(
-        self, db: Any, insert: Callable[[SqlConnection], str], topic: str, *, strict: bool
+        self, db: Any, insert: Callable[[SqlConnection], str], topic: str, report_loss: ReportLoss
     ) -> str | Awaitable[str]:
-        """Call `insert`, which stores an event for `topic` and returns its id, as `call_in_transaction` does."""
-        return self.call_in_transaction(db, insert, strict=strict)
+        """Call `insert`, which stores an event for `topic` and returns its id, as `call_in_transaction` does.
+
+        `report_loss` is called later if the transaction is dropped by mistake.
+        """
+        return self.call_in_transaction(db, insert)
+
+    def find_lost_events(self) -> None:  # noqa: B027 - only SQLAlchemy needs it
+        """Report the losses of `store_event` that would otherwise show only later. It may be slow, as for a test."""
 
 
 class Statements:

@@ -2,11 +2,9 @@
 
 import functools
 import json
-import logging
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from redbroker.base.errors import KafkaError
 from redbroker.client.errors import ProducerRecord
 from redbroker.client.producer.validation import check_record, encode_record
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic
@@ -20,40 +18,19 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.features.outbox.events import Event
 
-log = logging.getLogger(__name__)
-
 CHECKED_CONFIGS = ("cleanup.policy", "max.message.bytes")
 SCHEMA_ID_PREFIX = bytes(5)
 """Stands for what the relay puts before a key or value with a schema."""
 
 
 class EventChecks:
-    """Finds the events that the relay could not send. It raises for them if `strict`, and otherwise logs a warning."""
+    """Finds the events that the relay could not send."""
 
-    def __init__(self, sender: Sender, *, strict: bool) -> None:
+    def __init__(self, sender: Sender) -> None:
         self._sender = sender
-        self._strict = strict
-        self._warned_topics = set[str]()
 
     def check(self, event: Event) -> None:
-        """If `send` would reject the event, raise the error of `send`, or warn once for each topic.
-
-        For a delayed event, it always raises.
-        """
-        try:
-            self._raise_if_rejected(event)
-        except (KafkaError, ValueError) as error:
-            if self._strict or event.due_ms:
-                raise
-            if event.topic not in self._warned_topics:
-                self._warned_topics.add(event.topic)
-                log.warning(
-                    "An event in the outbox cannot be sent, so later ones with its key will wait. With"
-                    " app.outbox(…, strict=True), add raises instead. The reason: %s",
-                    error,
-                )
-
-    def _raise_if_rejected(self, event: Event) -> None:
+        """If `send` would reject the event, raise the error of `send`."""
         details = json.loads(event.details)
         parts = {"key": event.key, "value": event.value}
         for part in details.get("schemas", ()):

@@ -136,7 +136,7 @@ class TransactionalHandler:
     def _call_sync(self, transaction: OpenTransaction, value: Any, context: Any) -> None:
         """Call a synchronous function, and insert all that it sends."""
         outer_call = CURRENT_CALL.get()
-        sends = TransactionSends(self._declared, self._database, transaction.db, turns=None)
+        sends = TransactionSends(self._declared, self._database, transaction, turns=None)
         with self._route_sends(context, transaction.db, sends) as call:
             args, kwargs = self._handler._bind(value, context)
             result = self._function(*args, **kwargs)
@@ -155,7 +155,7 @@ class TransactionalHandler:
     async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any) -> None:
         """Call an async function, and insert all that it sends."""
         turns = transaction.start_turns()
-        sends = TransactionSends(self._declared, self._database, transaction.sync.db, turns)
+        sends = TransactionSends(self._declared, self._database, transaction.sync, turns)
         try:
             with self._route_sends(context, transaction.db, sends) as call:
                 args, kwargs = self._handler._bind(value, context)
@@ -207,7 +207,7 @@ class TransactionalHandler:
             return None
         if call.has_open_sends() or sends.has_deferred_events:  # they come first
             return result
-        is_added = sends.add_result_at_once(transaction.connection, self._to, result, context.key)
+        is_added = sends.add_result_at_once(self._to, result, context.key)
         return None if is_added else result
 
     async def _finish_sends(self, call: HandlerCall, context: Context, result: Any) -> None:

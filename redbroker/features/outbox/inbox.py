@@ -80,17 +80,18 @@ class Inbox:
         is committed as handled, and its retry is skipped. For later records of its key in that call, this returns False
         and records nothing: they run again after it.
 
-        Send with `outbox.add` in the same transaction. Other sends and results for `to` can be lost, because a repeated
-        event does not make them again: a warning is logged. The option `inbox` of `subscribe` has no such risk.
+        Send with `outbox.add` in the same transaction. Other sends can be lost, because a repeated event does not make
+        them again: a warning is logged. The option `inbox` of `subscribe` has no such risk.
 
-        Raises TypeError if an argument has the wrong type, ValueError if `db` belongs to another database, and
-        RuntimeError if it is not in a transaction.
+        Raises TypeError if an argument has the wrong type, and ValueError if `db` belongs to another database. Raises
+        RuntimeError if it is not in a transaction, or if the handler has `to` or `exactly_once`.
         """
         if isinstance(of, Context) and of._db is not None:
             raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
+        self._check_results(of)
         result: Any
         if isinstance(of, BatchRecord) and of._put_off_behind_failure():
-            result = self._database.call_in_transaction(db, lambda _: False, strict=False)
+            result = self._database.call_in_transaction(db, lambda _: False)
         else:
             result = self._record_event(db, of, is_shared=False)
         self._warn_of_lost_sends(of)
@@ -151,9 +152,7 @@ class Inbox:
                 self._count_skip(event, call, calls_is_new=not is_shared)
             return is_new
 
-        outbox = self._declared.outbox
-        strict = outbox is not None and outbox._strict
-        return self._database.call_in_transaction(db, insert, strict=strict)
+        return self._database.call_in_transaction(db, insert)
 
     def _forget_event(self, db: Any, event: Context) -> None:
         """Delete the row that makes an event known, in the synchronous transaction that has just recorded it."""
@@ -196,26 +195,23 @@ class Inbox:
             ' inbox_skipped. To handle them again on purpose, use app.inbox(…, replay="a name").',
         )
 
-    def _warn_of_lost_sends(self, event: Context | BatchRecord | Job) -> None:
-        """Warn if the handler that calls `is_new` has `to` or `exactly_once`. Otherwise warn when it sends."""
-        message = (
-            f"{_describe_reader(event)} uses inbox.is_new, and sends outside of that transaction. If it stops or fails"
-            " after the commit, the inbox skips the repeated event, and what it sends or returns is lost. Fix: send"
-            " with outbox.add in the transaction"
-        )
-        message += "." if isinstance(event, Job | BatchRecord) else ", or replace is_new with subscribe(inbox=inbox)."
-        warn = functools.partial(self._log_once, logging.WARNING, message)
-        call = CURRENT_CALL.get()
-        if call is not None:
-            call.on_send = warn
-        if isinstance(event, Job):
+    def _check_results(self, event: Context | BatchRecord | Job) -> None:
+        """Raise RuntimeError if the results of the handler that calls `is_new` are stored only after its commit."""
+        if not isinstance(event, Context | BatchRecord):
             return
         topic_and_group = (event._topic, _get_group(event))
         for subscription in self._declared.subscriptions:
             options = subscription.options
             sends_after_commit = options["to"] is not None or options["exactly_once"]
             if sends_after_commit and (subscription.topic.name, subscription.group) == topic_and_group:
-                warn()
+                raise RuntimeError(_describe_lost_sends(event, "has to= or exactly_once="))
+
+    def _warn_of_lost_sends(self, event: Context | BatchRecord | Job) -> None:
+        """Warn when the handler that calls `is_new` sends. An error would lose the record: its retry is skipped."""
+        call = CURRENT_CALL.get()
+        if call is not None:
+            message = _describe_lost_sends(event, "sends outside of that transaction")
+            call.on_send = functools.partial(self._log_once, logging.WARNING, message)
 
     def _log_once(self, level: int, message: str) -> None:
         if message not in self._logged_messages:
@@ -289,6 +285,18 @@ def _describe_reader(event: Context | BatchRecord | Job) -> str:
     if isinstance(event, Job):
         return f"The worker of {event.record.topic}"
     return f"Group {_get_group(event)!r} of {event._topic}"
+
+
+def _describe_lost_sends(event: Context | BatchRecord | Job, mistake: str) -> str:
+    """Return the message for a handler that calls `is_new`, and does not send in that transaction."""
+    message = (
+        f"{_describe_reader(event)} uses inbox.is_new, and {mistake}. If it stops or fails after the commit, the inbox"
+        " skips the repeated event, and what it sends or returns is lost. Fix: instead, send with outbox.add in the"
+        " transaction"
+    )
+    if isinstance(event, Context):
+        message += ", or replace is_new with subscribe(inbox=inbox)"
+    return f"{message}."
 
 
 def _describe_doubtful_skip(event: Context | BatchRecord | Job, *, calls_is_new: bool) -> str | None:

@@ -15,6 +15,7 @@ from redbroker.features.outbox.database_probe import add_database
 from redbroker.features.outbox.event_checks import EventChecks
 from redbroker.features.outbox.events import Event, make_job_event, make_record_event
 from redbroker.features.outbox.libraries import create_database
+from redbroker.features.outbox.lost_events import report_lost_event
 from redbroker.features.outbox.origins import add_origin
 from redbroker.features.outbox.relay import OutboxUsage, Relay, parse_poll
 from redbroker.features.outbox.relay_watch import RelayWatch
@@ -56,8 +57,8 @@ class Outbox:
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = create_database(database)
-        self._strict = strict
-        self._checks = EventChecks(declared.sender, strict=strict)
+        self._checks = EventChecks(declared.sender)
+        self._report_loss = partial(report_lost_event, declared.sender)
         self._usage = OutboxUsage()
         self._relay_watch = RelayWatch()
         self._database.prepare_for_events()
@@ -119,10 +120,9 @@ class Outbox:
              `timestamp_ms` and `every`. A `delay` begins now, by the clock of this process. `unique` is checked when
              the relay sends the job. It can also be a task of `django.tasks`, with the arguments of its `enqueue`
 
-        Raises `SerializationError` if a value cannot be encoded. Raises TypeError if `db` or `to` is wrong, ValueError
-        if `db` belongs to another database, and RuntimeError if it is not in a transaction. If `send` would reject the
-        event, an outbox with `strict=True` raises the same error, and any other one logs a warning. For a delayed
-        event, each outbox raises.
+        Raises `SerializationError` if a value cannot be encoded, and `DeliveryError` if `send` would reject the event.
+        Raises TypeError if `db` or `to` is wrong, ValueError if `db` belongs to another database, and RuntimeError if
+        it is not in a transaction. If you call this after your last commit, closing `db` raises RuntimeError.
         """
         if hasattr(to, "get_backend"):
             return self._add_task(db, to, args, kwargs)
@@ -146,7 +146,7 @@ class Outbox:
             self._insert(connection, event)
             return event.event_id
 
-        return self._database.store_event(db, insert_row, event.topic, strict=self._strict)
+        return self._database.store_event(db, insert_row, event.topic, self._report_loss)
 
     def _insert(self, connection: SqlConnection, event: Event) -> None:
         """Insert the row of an event on a synchronous connection whose transaction has been checked."""
@@ -165,6 +165,10 @@ class Outbox:
         schema = self._database.schema
         if has_warned and schema.load_layout(connection).shared_schema is None:
             schema.forget_layout()  # the user may react by creating the shared tables
+
+    def _find_lost_events(self) -> None:
+        """Report the events of forgotten sessions now, and not when Python frees them. `app.test()` ends with this."""
+        self._database.find_lost_events()
 
     def _add_task(self, db: Any, task: DjangoTask, args: Any, kwargs: Any) -> str:
         """Store a task of `django.tasks` as its backend encodes it, and return the id of its `TaskResult`."""

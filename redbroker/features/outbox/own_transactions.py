@@ -9,6 +9,7 @@ so there the statement commits itself.
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.dialects import execute
 
@@ -20,7 +21,8 @@ ISOLATION = "ISOLATION LEVEL READ COMMITTED"
 def call_or_discard[T](db: SqlConnection, function: Callable[[SqlConnection], T]) -> T:
     """Return `function(db)`. If that raises, discard the connection, unless it has the transaction of a test."""
     try:
-        return function(db)
+        with CURRENT_CALL.set(None):  # it may run for a handler with `inbox=`, whose own writes must not pass by it
+            return function(db)
     except BaseException:
         db.discard()
         raise

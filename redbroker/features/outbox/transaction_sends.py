@@ -26,9 +26,8 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.base.durations import StartTime
     from redbroker.features.jobs.app.queue import Queue
-    from redbroker.features.outbox.connection import SqlConnection
     from redbroker.features.outbox.database import Database
-    from redbroker.features.outbox.open_transaction import Turns
+    from redbroker.features.outbox.open_transaction import OpenTransaction, Turns
 
 UNKNOWN = -1
 HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."
@@ -49,16 +48,19 @@ def check_outbox(declared: Declarations, database: Database) -> None:
 class TransactionSends:
     """Inserts what one call of a handler sends into the outbox, in its transaction.
 
-    db      the synchronous session, or Django's connection
-    turns   those of the session of an async handler; None for a synchronous one
+    transaction   the handler's, or the synchronous side of it
+    turns         those of the session of an async handler; None for a synchronous one
     """
 
-    def __init__(self, declared: Declarations, database: Database, db: object, turns: Turns | None) -> None:
+    def __init__(
+        self, declared: Declarations, database: Database, transaction: OpenTransaction, turns: Turns | None
+    ) -> None:
         self.sender = declared.sender
+        self.connection = transaction.connection
         self.job_ids: set[str] = set()
         self._declared = declared
         self._database = database
-        self._db = db
+        self._db = transaction.db
         self._turns = turns
         self._thread_id = threading.get_ident()
         self._closed_because: str | None = None
@@ -102,7 +104,7 @@ class TransactionSends:
         job: SentJob = self.sender.app.job(event.event_id)  # it also finds the row
         return job
 
-    def add_result_at_once(self, connection: SqlConnection, topic: str, value: Any, key: Any) -> bool:
+    def add_result_at_once(self, topic: str, value: Any, key: Any) -> bool:
         """Insert the result of the handler on its synchronous connection, without a slow visit to the event loop.
 
         Return False, and do nothing, if that may need Redis or a schema registry. Raises the errors of a send.
@@ -114,7 +116,7 @@ class TransactionSends:
         key, value, _, nbytes = encode_record(topic, key, value, headers=(), encode_key=None, encode_value=None)
         check_record(stored_topic, ProducerRecord(topic, value, key), nbytes, self.sender.clock.now_ms())
         event = _make_event(secrets.token_hex(16), topic, key, value, headers=())
-        self._declared.outbox._insert(connection, event)
+        self._declared.outbox._insert(self.connection, event)
         return True
 
     @contextlib.contextmanager

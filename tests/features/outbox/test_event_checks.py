@@ -22,11 +22,11 @@ def driver() -> str:
 
 @pytest.mark.parametrize("is_running", [False, True])
 @pytest.mark.parametrize("has_schema", [False, True])
-async def test_a_strict_add_rejects_what_send_rejects(engine: sa.Engine, is_running: bool, has_schema: bool) -> None:
+async def test_add_rejects_what_send_rejects(engine: sa.Engine, is_running: bool, has_schema: bool) -> None:
     app = RedBroker()
     options: dict[str, Any] = {"value_schema": Avro(json.dumps("string"))} if has_schema else {}
     users = app.topic("users", key=str, value=str, configs=CONFIGS, **options)
-    outbox = app.outbox(engine, strict=True)
+    outbox = app.outbox(engine)
     records = [("", None), *(("x" * length, "ann") for length in range(LIMIT_BYTES - 140, LIMIT_BYTES - 110))]
 
     def add(db: sa.Connection, value: str, key: str | None) -> object:
@@ -60,19 +60,21 @@ async def test_a_strict_add_rejects_what_send_rejects(engine: sa.Engine, is_runn
 async def test_a_running_app_knows_the_limit_that_is_not_declared(engine: sa.Engine) -> None:
     app = RedBroker()
     mails = app.queue("mails", priorities=True)
-    outbox = app.outbox(engine, strict=True)
+    outbox = app.outbox(engine)
     with engine.connect() as db:
         outbox.add(db, mails, bytes(20 << 20), priority="high")  # the cluster may allow it
+        db.rollback()
     async with app.test():
         with engine.connect() as db, pytest.raises(DeliveryError, match=r"max\.message\.bytes"):
             outbox.add(db, mails, bytes(20 << 20), priority="high")
 
 
-def test_by_default_the_event_is_stored_with_one_warning(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_rejected_job_does_not_hold_up_its_key(engine: sa.Engine) -> None:
     app = RedBroker()
-    users = app.topic("users", configs=CONFIGS)
+    pages = app.queue("pages", value=str)
     outbox = app.outbox(engine)
     with engine.begin() as db:
-        event_ids = [outbox.add(db, users, b"") for _ in range(2)]
-    assert caplog.text.count("need a key") == 1
-    assert column(engine, "SELECT event_id FROM redbroker_outbox ORDER BY id") == event_ids
+        with pytest.raises(DeliveryError, match="A unique key has more than"):
+            outbox.add(db, pages, "long", key="ann", unique="x" * 1_001)
+        event_id = outbox.add(db, pages, "short", key="ann", unique="x" * 1_000)
+    assert column(engine, "SELECT event_id FROM redbroker_outbox") == [event_id]

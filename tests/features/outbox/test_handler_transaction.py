@@ -576,7 +576,26 @@ def test_what_cannot_work_is_refused_at_the_declaration(engine: sa.Engine) -> No
 
 
 @sqlite
-@pytest.mark.parametrize("way", ["to", "exactly_once", "send", "job", "outbox"])
+@pytest.mark.parametrize("options", [{"to": "invoices"}, {"exactly_once": True}])
+async def test_is_new_refuses_results_that_can_be_lost(engine: sa.Engine, options: dict[str, Any]) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+    app.topic("invoices")
+
+    @app.topic("orders").subscribe(group="billing", **options)
+    async def bill(order: bytes, ctx: Context) -> None:
+        with engine.begin() as db:
+            inbox.is_new(db, ctx)
+
+    async with app.test() as t:
+        await t.send("orders", b"1")
+        [(_, error)] = t.failures
+    assert "subscribe(inbox=inbox)" in str(error)
+    assert not column(engine, "SELECT id FROM redbroker_inbox")
+
+
+@sqlite
+@pytest.mark.parametrize("way", ["send", "job", "outbox"])
 async def test_is_new_warns_once_of_sends_that_can_be_lost(
     engine: sa.Engine, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -585,16 +604,14 @@ async def test_is_new_warns_once_of_sends_that_can_be_lost(
     inbox = app.inbox(engine)
     invoices = app.topic("invoices")
     mails = app.queue("mails")
-    to = invoices if way == "to" else None
 
-    @app.topic("orders").subscribe(group="billing", to=to, exactly_once=way == "exactly_once")
-    async def bill(order: bytes, ctx: Context) -> bytes:
+    @app.topic("orders").subscribe(group="billing")
+    async def bill(order: bytes, ctx: Context) -> None:
         with engine.begin() as db:
             inbox.is_new(db, ctx)
             outbox.add(db, invoices, order)
         if way in ("send", "job"):
             await (invoices if way == "send" else mails).send(order)
-        return order
 
     async with app.test() as t:
         await t.send("orders", b"1")

@@ -74,13 +74,14 @@ async def test_an_event_keeps_the_schema_of_the_version_that_added_it(engine: sa
 
 async def test_a_test_needs_tables_only_for_events_and_raises_rejections(engine: sa.Engine) -> None:
     app = RedBroker()
-    users = app.topic("users", configs={"cleanup.policy": "compact"})
+    users = app.topic("users")
     outbox = app.outbox(engine)
     METADATA.drop_all(engine)
     async with app.test() as t:
         METADATA.create_all(engine)
         with engine.begin() as db:
             outbox.add(db, users, b"")
+        await t.engine.topics.configure("users", {"cleanup.policy": "compact"})
         with pytest.raises(DeliveryError, match="need a key"):
             await t.settle()
 

@@ -168,16 +168,21 @@ def test_django_keeps_its_level_and_gets_a_new_connection_after_an_error(url: sa
 
 
 @pytest.mark.parametrize("driver", ["pysqlite"])
-@pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"transaction_mode": "immediate"}, 0)])
-def test_the_setting_that_django_needs_on_sqlite_is_named(url: sa.URL, options: dict[str, str], warnings: int) -> None:
+@pytest.mark.parametrize(("mode", "expected"), [(None, "BEGIN IMMEDIATE"), ("exclusive", "BEGIN EXCLUSIVE")])
+def test_django_on_sqlite_begins_with_a_lock_that_can_wait_for_ours(url: sa.URL, mode: str, expected: str) -> None:
     program = """
-        async def main():
-            statements = Statements(create_database("default"))
-            for _ in range(2):
-                await statements.run("SELECT 1")
-        asyncio.run(main())
+        def begin():
+            connection.force_debug_cursor = True
+            with transaction.atomic():
+                print(connection.queries[-1]["sql"])
+
+        connection.ensure_connection()
+        RedBroker().outbox("default")
+        begin()
+        asyncio.run(asyncio.to_thread(begin))
     """
-    assert run_django(url, program, OPTIONS=options).count('{"transaction_mode": "IMMEDIATE"}') == warnings
+    options = {"transaction_mode": mode} if mode else {}
+    assert run_django(url, program, OPTIONS=options).splitlines() == [expected] * 2
 
 
 @pytest.mark.parametrize("way", ["psycopg", "psycopg_async", "psycopg2", "asyncpg", "pg8000"])

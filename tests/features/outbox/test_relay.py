@@ -26,6 +26,7 @@ from tests.features.outbox.virtual_table import VirtualTable
 from tests.support.apps import host_of
 from tests.support.outbox_service import KEYS, METADATA, column
 from tests.support.postgres import Postgres
+from tests.support.relays import ignore_topic_limits
 from tests.support.servers import Server, wait_until
 from tests.support.tools import need
 from tests.support.waiting import until
@@ -110,6 +111,7 @@ class Shop:
         self.seen = list[str]()
         self.orders = self.app.topic("orders", key=str, value=str, partitions=1, configs={"max.message.bytes": 2_000})
         self.outbox = self.app.outbox(engine, lock="1h")
+        ignore_topic_limits(self.outbox)
 
         @self.orders.subscribe(group="g", auto_offset_reset="earliest")
         async def see(value: str) -> None:

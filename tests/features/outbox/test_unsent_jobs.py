@@ -213,6 +213,7 @@ async def test_jobs_with_one_unique_key_are_sent_in_order(shop: Shop, monkeypatc
 async def test_only_committed_jobs_with_a_result_are_known(shop: Shop) -> None:
     with shop.engine.connect() as db:
         rolled_back_id = shop.outbox.add(db, shop.echo, 1)
+        db.rollback()
     for job_id in (rolled_back_id, shop.add(2, result=False)):
         assert await shop.load_state(job_id) is None
         assert not await shop.app.job(job_id).cancel()

@@ -6,14 +6,19 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from redbroker.client.config import warn_once
 from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.dialects import execute
 from redbroker.features.outbox.drivers import count_with_cursor, read_cursor
+from redbroker.features.outbox.other_writes import find_handler_connection, is_write
 from redbroker.features.outbox.own_transactions import run_between_begin_and_commit
 
 UNDOCUMENTED = ("needs_rollback", "execute_wrappers", "queries_logged", "wrap_database_errors")
 """Without these attributes of its connections, all statements go through Django."""
+BESIDE_HANDLER = (
+    "Another thread writes for a handler with inbox=. It has its own connection, and not ctx.db, so each attempt would"
+    " write again. Fix: return the result to the handler, and write it there. For changes that must stay if the handler"
+    " fails, use a second alias in DATABASES."
+)
 
 
 class DjangoConnection(SqlConnection):
@@ -59,7 +64,6 @@ class DjangoConnection(SqlConnection):
             self._db.set_autocommit(True)
         if self.dialect == "postgresql":
             return run_between_begin_and_commit(self, execute_in_schema, sql, arguments)
-        self._warn_of_deferred_transactions()
         return execute(self, sql, arguments)
 
     def discard(self) -> None:
@@ -84,7 +88,7 @@ class DjangoConnection(SqlConnection):
         return is_known_version and not self._db.needs_rollback
 
     def has_statement_hooks(self) -> bool:
-        """Return whether Django logs its queries, or has another wrapper than that of `call_before_statements`."""
+        """Return whether Django logs its queries, or has another wrapper than those of this module."""
         wrapper_modules = {getattr(wrapper, "__module__", None) for wrapper in self._db.execute_wrappers}
         return bool(self._db.queries_logged or wrapper_modules - {__name__})
 
@@ -101,12 +105,20 @@ class DjangoConnection(SqlConnection):
     def is_transaction_intact(self) -> bool:
         return not getattr(self._db, "closed_in_transaction", False)
 
-    def _warn_of_deferred_transactions(self) -> None:
-        """Log a warning if transactions on SQLite fail, instead of waiting, while another connection writes."""
-        mode = self._db.settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
-        if self.dialect == "sqlite" and mode.upper() == "DEFERRED":
-            warn_once(
-                "The outbox and the inbox write to SQLite in the background. A transaction of Django that reads before"
-                ' it writes can then fail with "database is locked". Fix: add "OPTIONS": {"transaction_mode":'
-                f' "IMMEDIATE"}} to DATABASES["{self._db.alias}"].'
-            )
+
+def prepare_connection(db: BaseDatabaseWrapper) -> None:
+    """Prepare a connection of the application to the database of an outbox or inbox. It may be prepared already."""
+    # The relay writes in the background. A deferred transaction that has read cannot wait for that, and fails at once.
+    if db.vendor == "sqlite" and not db.settings_dict["OPTIONS"].get("transaction_mode"):
+        vars(db)["transaction_mode"] = "IMMEDIATE"
+    wrappers = getattr(db, "execute_wrappers", [])
+    if _refuse_write_beside_handler not in wrappers:
+        wrappers.insert(0, _refuse_write_beside_handler)  # an open `execute_wrapper` block removes the last one
+
+
+def _refuse_write_beside_handler(run: Callable[..., Any], sql: str, arguments: Any, many: bool, context: Any) -> Any:
+    db = context["connection"]
+    handler_db = find_handler_connection()
+    if handler_db is not db and getattr(handler_db, "alias", None) == db.alias and is_write(sql):
+        raise RuntimeError(BESIDE_HANDLER)
+    return run(sql, arguments, many, context)

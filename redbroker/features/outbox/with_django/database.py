@@ -1,12 +1,16 @@
 """A database of Django, which an outbox or inbox names by its alias."""
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
 import django.db
+from django.conf import settings
 from django.db import connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
 
 from redbroker.app.calls.threads import Threads
 from redbroker.features.outbox.connection import Rows, SqlConnection
@@ -14,7 +18,7 @@ from redbroker.features.outbox.connector import Connector
 from redbroker.features.outbox.database import Database
 from redbroker.features.outbox.open_transaction import OpenTransaction
 from redbroker.features.outbox.table_schema import TableSchema
-from redbroker.features.outbox.with_django.connection import DjangoConnection
+from redbroker.features.outbox.with_django.connection import DjangoConnection, prepare_connection
 from redbroker.features.outbox.with_django.connector import DjangoConnector, get_pool_limit
 from redbroker.features.outbox.with_django.open_transaction import open_atomic_block
 
@@ -27,6 +31,7 @@ class DjangoDatabase(Database):
     def __init__(self, alias: str) -> None:
         super().__init__(alias, TableSchema(self._open_new_connection, translated_schema=None))
         self._alias = alias
+        _prepare_connections(alias)
 
     @property
     def dialect(self) -> str:
@@ -48,7 +53,7 @@ class DjangoDatabase(Database):
     def open_transaction(self, handler_name: str) -> AbstractContextManager[OpenTransaction]:
         return open_atomic_block(self._alias, handler_name)
 
-    def call_in_transaction[T](self, db: Any, function: Callable[[SqlConnection], T], *, strict: bool) -> T:
+    def call_in_transaction[T](self, db: Any, function: Callable[[SqlConnection], T]) -> T:
         """Call a function with `db`. Raises unless that is the connection to this database, within a transaction."""
         if getattr(db, "alias", None) != self._alias:
             raise TypeError(f"The first argument is wrong. Fix: pass django.db.connections[{self._alias!r}].")
@@ -72,3 +77,17 @@ class DjangoDatabase(Database):
     def _open_new_connection(self, _current: SqlConnection) -> Iterator[SqlConnection]:
         with contextlib.closing(connections.create_connection(self._alias)) as db:
             yield DjangoConnection(db)
+
+
+@functools.cache
+def _prepare_connections(alias: str) -> None:
+    """Prepare this thread's connection to a database, and each one that connects from now on."""
+
+    def prepare(connection: BaseDatabaseWrapper, **_: object) -> None:
+        if connection.alias == alias:
+            prepare_connection(connection)
+
+    connection_created.connect(prepare, weak=False)
+    if settings.configured:
+        for connection in connections.all(initialized_only=True):
+            prepare(connection)

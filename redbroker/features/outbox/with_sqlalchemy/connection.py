@@ -16,6 +16,7 @@ from redbroker.features.outbox.with_sqlalchemy.internals import (
     can_raise_as_own_error,
     raise_as_own_error,
 )
+from redbroker.features.outbox.with_sqlalchemy.writes import check_statement
 
 KNOWN_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pg8000")
 """The drivers for PostgreSQL with which `count_rows` works."""
@@ -91,7 +92,8 @@ class SqlalchemyConnection(SqlConnection):
     def has_statement_hooks(self) -> bool:
         events = self._db.dispatch
         dialect_events = self._db.dialect.dispatch
-        return bool(events.before_cursor_execute or events.after_cursor_execute or dialect_events.do_execute)
+        has_hook_before = any(listener is not check_statement for listener in events.before_cursor_execute)
+        return bool(has_hook_before or events.after_cursor_execute or dialect_events.do_execute)
 
     @contextlib.contextmanager
     def convert_errors(self, sql: str) -> Iterator[None]:

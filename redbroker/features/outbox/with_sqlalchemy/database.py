@@ -13,6 +13,7 @@ from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.connector import Connector
 from redbroker.features.outbox.database import Database
 from redbroker.features.outbox.dialects import check_dialect
+from redbroker.features.outbox.lost_events import ReportLoss
 from redbroker.features.outbox.open_transaction import OpenTransaction
 from redbroker.features.outbox.table_schema import TableSchema
 from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConnection, get_translated_schema
@@ -20,13 +21,19 @@ from redbroker.features.outbox.with_sqlalchemy.connector import EngineConnector
 from redbroker.features.outbox.with_sqlalchemy.internals import get_pool_limit
 from redbroker.features.outbox.with_sqlalchemy.open_transaction import JOIN_MODE, SessionTransaction, keep_open
 from redbroker.features.outbox.with_sqlalchemy.session_connections import describe_database
-from redbroker.features.outbox.with_sqlalchemy.uncommitted import get_session, listen_to_sessions, watch_session
+from redbroker.features.outbox.with_sqlalchemy.uncommitted import (
+    free_forgotten_sessions,
+    listen_to_sessions,
+    watch_events,
+)
 from redbroker.features.outbox.with_sqlalchemy.user_transactions import (
+    begin_before_savepoints,
     call_in_async_transaction,
     check_transaction,
     listen_to_transactions,
     unwrap_session,
 )
+from redbroker.features.outbox.with_sqlalchemy.writes import listen_to_writes, track_writes
 
 
 class EngineDatabase(Database):
@@ -40,6 +47,9 @@ class EngineDatabase(Database):
         self._engine = engine
         self.uses_pg8000 = engine.dialect.driver == "pg8000"
         listen_to_transactions()
+        listen_to_writes()
+        if engine.dialect.name == "sqlite":
+            begin_before_savepoints(self._description)
 
     @functools.cached_property
     def _description(self) -> str:
@@ -76,34 +86,37 @@ class EngineDatabase(Database):
         ):
             yield SessionTransaction(session, SqlalchemyConnection(connection))
 
-    def call_in_transaction[T](
-        self, db: Any, function: Callable[[SqlalchemyConnection], T], *, strict: bool
-    ) -> T | Awaitable[T]:
+    def call_in_transaction[T](self, db: Any, function: Callable[[SqlalchemyConnection], T]) -> T | Awaitable[T]:
         """Call a function with the connection of `db`, which can be async even if the engine is not."""
         db = unwrap_session(db)
         if hasattr(db, "run_sync"):  # async: this method is called again, with the synchronous counterpart
-            return call_in_async_transaction(db, functools.partial(self.call_in_transaction, strict=strict), function)
-        connection = check_transaction(db, self._engine, self._description, strict=strict)
+            return call_in_async_transaction(db, self.call_in_transaction, function)
+        connection = check_transaction(db, self._engine, self._description)
         return function(SqlalchemyConnection(connection))
 
     def prepare_for_events(self) -> None:
         listen_to_sessions()
 
     def store_event(
-        self, db: Any, insert: Callable[[SqlConnection], str], topic: str, *, strict: bool
+        self, db: Any, insert: Callable[[SqlConnection], str], topic: str, report_loss: ReportLoss
     ) -> str | Awaitable[str]:
-        """Call `insert` in the transaction `db`. If that is a session, warn later if it ends without a commit."""
-        session = get_session(db)
-        if session is None:
-            return self.call_in_transaction(db, insert, strict=strict)
-        begins_transaction = not session.in_transaction()
+        """Call `insert` in the transaction `db`, and watch whether a commit follows."""
+        is_scoped = hasattr(db, "session_factory")
+        db = unwrap_session(db)
 
         def insert_and_watch(connection: SqlalchemyConnection) -> str:
+            writes = track_writes(connection.unwrapped)
+            had_changes = writes.has_changes
             event_id = insert(connection)
-            watch_session(session, connection.unwrapped, topic, began_transaction=begins_transaction)
+            writes.has_changes = had_changes
+            writes.event_topic = topic
+            watch_events(db, connection.unwrapped, writes, report_loss, is_scoped=is_scoped)
             return event_id
 
-        return self.call_in_transaction(db, insert_and_watch, strict=strict)
+        return self.call_in_transaction(db, insert_and_watch)
+
+    def find_lost_events(self) -> None:
+        free_forgotten_sessions()
 
     def _connect_driver(self) -> Any:
         """Return a new connection of the driver, from an empty copy of the pool, which has the application's hooks."""

@@ -96,16 +96,6 @@ def list_mappers() -> list[Mapper[Any]]:
     return [mapper for registry in list_registries() for mapper in registry.mappers]
 
 
-def is_in_outermost_savepoint(connection: Connection) -> bool | None:
-    """Return whether a connection has exactly one open savepoint, or None if that is unknown."""
-    savepoint = connection.get_nested_transaction()
-    if savepoint is None:
-        return False
-    if not hasattr(savepoint, "_previous_nested"):
-        return None
-    return savepoint._previous_nested is None
-
-
 @dataclass(slots=True)
 class _Wrappers:
     """What the wrappers of private methods have seen on the connections of one engine.

@@ -1,4 +1,4 @@
-"""Chooses among the connections of a session of SQLAlchemy, and reports if two of them lead to our database.
+"""Chooses among the connections of a session of SQLAlchemy, and refuses writes to our database on a second one.
 
 A session has one connection for each `Engine` object, and commits them one after the other.
 """
@@ -11,29 +11,25 @@ from typing import Any
 from sqlalchemy import URL, Connection, Engine
 from sqlalchemy.orm import Session, SessionTransaction
 
-from redbroker.client.config import warn_once
 from redbroker.features.outbox.with_sqlalchemy.internals import (
     as_if_flushing,
     get_open_transaction,
     list_connections,
     list_mappers,
 )
+from redbroker.features.outbox.with_sqlalchemy.writes import track_writes
 
 TWO_CONNECTIONS = (
-    "A session has two connections to the database {database} in a transaction with outbox.add or inbox.is_new. They"
-    " commit separately, so a failure can store rows without their event, or the reverse. Fix: let `bind`, `binds` and"
-    " `get_bind` give one Engine object for this database. Each call of engine.execution_options() makes another one."
-)
-OTHER_QUERY = (
-    "A transaction with outbox.add or inbox.is_new is in the database {actual}, but the outbox or inbox is declared for"
-    " {expected}. If these are two databases, this app does not send the events, or delete old rows of the inbox. Fix:"
-    " use the same engine, or write both URLs in the same way."
+    "A session writes on two connections to the database {database} in a transaction with outbox.add or inbox.is_new."
+    " They commit separately, so a failure could store rows without their event, or the reverse. Fix: let `bind`,"
+    " `binds` and `get_bind` give one Engine object for this database. Each call of engine.execution_options() makes"
+    " another one."
 )
 
 type Bind = Engine | Connection
 
-_watched_transactions = weakref.WeakKeyDictionary[SessionTransaction, dict[str, bool]]()
-"""For the transaction of a session: the databases that have our rows, and whether a second connection is an error."""
+_watched_transactions = weakref.WeakKeyDictionary[SessionTransaction, dict[str, weakref.ref[Connection]]]()
+"""For the transaction of a session: the connection that has our rows, by its database."""
 
 
 @functools.lru_cache(maxsize=1_000)
@@ -54,29 +50,17 @@ def describe_database(url: URL) -> str:
     return f"{host}:{port}/{database}"
 
 
-def check_database(url: URL, expected_url: URL, *, strict: bool) -> None:
-    """Raise ValueError if the URL of a transaction names another database than `expected_url`.
-
-    If only their queries differ, log a warning instead, unless `strict` is set. Two queries can lead to one database,
-    as `?host=` does with a name and with an address.
-    """
-    if _is_same_database(url, expected_url):
-        return
-    actual = describe_database(url)
-    expected = describe_database(expected_url)
-    if strict or _describe_without_query(url) != _describe_without_query(expected_url):
-        raise ValueError(f"The transaction is in the database {actual}, not in {expected}. Fix: use the same engine.")
-    warn_once(OTHER_QUERY.format(actual=actual, expected=expected))
+def check_database(url: URL, expected_url: URL) -> None:
+    """Raise ValueError if the URL of a transaction names another database than `expected_url`."""
+    if not _is_same_database(url, expected_url):
+        raise ValueError(
+            f"The transaction is in the database {describe_database(url)}, not in {describe_database(expected_url)}."
+            " Fix: use the same engine, or write both URLs in the same way."
+        )
 
 
 def _is_same_database(url: URL, other_url: URL) -> bool:
     return url is other_url or describe_database(url) == describe_database(other_url)  # even a URL's hash is slow
-
-
-def _describe_without_query(url: URL) -> str:
-    if not url.host:
-        return str(url.database)
-    return f"{url.host}:{url.port or 5432}/{url.database}"
 
 
 def _join_values(value: object) -> str:
@@ -116,39 +100,36 @@ def choose_connection(session: Session, url: URL) -> Connection:
     return _choose_any_connection(session, url)
 
 
-def watch_connections(session: Session, database: str, *, strict: bool) -> None:
-    """Warn if the session's transaction has two connections to this database, now or later. If `strict`, raise."""
-    if _has_two_connections(session, database):
-        _report(database, strict=strict)
-        return
-    strict_by_database = _watched_transactions.setdefault(get_open_transaction(session), {})
-    strict_by_database[database] = strict or strict_by_database.get(database, False)
+def watch_connections(session: Session, own_connection: Connection, database: str) -> None:
+    """Raise RuntimeError if the session writes to this database on another connection than ours, now or later."""
+    _watched_transactions.setdefault(get_open_transaction(session), {})[database] = weakref.ref(own_connection)
+    for connection in list_connections(session):
+        if connection is not own_connection and describe_database(connection.engine.url) == database:
+            _forbid_writes(connection, own_connection, database)
 
 
-def check_new_connection(session: Session, _transaction: SessionTransaction, _connection: Connection) -> None:
+def check_new_connection(session: Session, _transaction: SessionTransaction, connection: Connection) -> None:
     """Do the later part of `watch_connections`. It is a listener for `after_begin`."""
-    for database, strict in _watched_transactions.get(get_open_transaction(session), {}).items():
-        if not _has_two_connections(session, database):
+    for database, reference in _watched_transactions.get(get_open_transaction(session), {}).items():
+        own_connection = reference()
+        if own_connection is None or own_connection is connection:
             continue
-        if strict:  # our row is inserted already, and must not commit if the caller catches the error
-            for connection in list_connections(session):
-                connection.invalidate()
-        _report(database, strict=strict)
+        if describe_database(connection.engine.url) == database:
+            _forbid_writes(connection, own_connection, database)
 
 
-def _report(database: str, *, strict: bool) -> None:
-    message = TWO_CONNECTIONS.format(database=database)
-    if strict:
-        raise RuntimeError(message)
-    warn_once(message)
+def _forbid_writes(connection: Connection, own_connection: Connection, database: str) -> None:
+    """Raise RuntimeError if the transaction of `connection` has written, and otherwise at its first write."""
 
+    def refuse() -> None:
+        own_connection.invalidate()  # it may have our row, which must not commit if the caller catches the error
+        connection.invalidate()
+        raise RuntimeError(TWO_CONNECTIONS.format(database=database))
 
-def _has_two_connections(session: Session, database: str) -> bool:
-    connections = list_connections(session)
-    if len(connections) < 2:
-        return False
-    databases = [describe_database(connection.engine.url) for connection in connections]
-    return databases.count(database) > 1
+    writes = track_writes(connection)
+    if writes.has_changes:
+        refuse()
+    writes.before_write = refuse
 
 
 def _can_write(bind: Bind, url: URL) -> bool:

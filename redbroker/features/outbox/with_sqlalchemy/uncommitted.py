@@ -1,107 +1,102 @@
-"""Warns if a session of SQLAlchemy ends with events, but without a commit, a rollback or an exception.
+"""Raises if a session or connection is closed with nothing but events in its transaction: they missed the commit.
 
-In doubt, nothing is logged. For example, the end of a savepoint counts as a decision about all earlier events.
+A commit, a rollback and an exception are decisions of the application. So is a `close` that discards other changes
+along with the events.
 
-An async session closes in a greenlet, where no hook of SQLAlchemy sees whether its caller has raised. So it warns only
-if it has committed all its changes before the event. These are then stored without their event, whatever the cause.
+Some exceptions cannot be seen: a framework closes a scoped session after it has handled them, and Python frees a
+forgotten session at any time. There, the events count as lost only if the session has committed before.
+
+SQLAlchemy has no event that tells `close` from a rollback in time, so this wraps its methods `close`.
 """
 
-import logging
+import functools
+import gc
+import inspect
 import os
 import sys
 import weakref
-from functools import cache
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session
 
-log = logging.getLogger(__name__)
+from redbroker.features.outbox.lost_events import ReportLoss
+from redbroker.features.outbox.with_sqlalchemy.writes import HAS_COMMITTED, Writes
 
-NOT_COMMITTED = (
-    "An event for %r is lost, because its session ended without a commit after outbox.add. Fix: call outbox.add before"
-    " session.commit(), or inside `with Session.begin():`. To discard events on purpose, call session.rollback()."
-)
+WATCH = "_redbroker_watch"
+"""An attribute that we add to a session or connection. A session may not be hashable, so it cannot be a key."""
 
-_watches: weakref.WeakKeyDictionary[SessionTransaction, Watch] = weakref.WeakKeyDictionary()
-"""The watches, by the outermost transaction of their session. A session itself may not be hashable."""
-
-_committed_sessions: weakref.WeakValueDictionary[int, Session] = weakref.WeakValueDictionary()
-"""The sessions that have committed, and have flushed nothing since, by their `id`."""
+_late_watches = weakref.WeakValueDictionary[int, "Watch"]()
+"""The watches of transactions that follow a commit, by their `id`."""
 
 
+@dataclass(slots=True, weakref_slot=True)
 class Watch:
-    """Watches the events of one transaction. Its references are weak, so that a forgotten session is still freed."""
+    """Watches the events of one transaction. It has no strong reference to their session or connection."""
 
-    def __init__(self, session: Session, connection: Connection, topic: str, *, began_transaction: bool) -> None:
-        self._topic = topic
-        self._process_id = os.getpid()
-        self._connection = weakref.ref(connection)
-        self._is_stopped = False
-        self._may_hide_exception = connection.dialect.is_async and not _has_committed_all(session)
-        self._finalizer: weakref.finalize[[], Session] | None = None
-        if began_transaction:
-            # After `with Session.begin():`, `add` begins a transaction that is never closed.
-            self._finalizer = weakref.finalize(session, self._warn)
-            self._finalizer.atexit = False
-        # Unlike the session's `before_commit`, this also follows an `add` from within the commit's flush, and a commit
-        # of `session.connection()`.
-        event.listen(connection, "commit", lambda _connection: self.stop())
+    writes: Writes
+    connection: weakref.ref[Connection]
+    report: ReportLoss
+    process_id: int
+    follows_commit: bool
+    is_scoped: bool
 
-    def stop(self) -> None:
-        """Log nothing from now on."""
-        self._is_stopped = True
-        if self._finalizer is not None:
-            self._finalizer.detach()
+    def find_lost_topic(self) -> str | None:
+        """Return the topic of an event that is lost by mistake if the transaction is dropped now, or None."""
+        if self.writes.has_changes or os.getpid() != self.process_id:  # after a fork, the parent can still commit
+            return None
+        return self.writes.event_topic
 
-    def check_end(self) -> None:
-        """Log the warning if the transaction, which has just ended, has lost its events by mistake."""
-        if self._is_stopped:
-            return
-        self.stop()
-        connection = self._connection()
-        if connection is None or self._may_hide_exception:
-            return
-        if connection.closed and sys.exception() is None:
-            self._warn()
-
-    def _warn(self) -> None:
-        if os.getpid() == self._process_id:  # after a fork, the parent can still commit
-            log.warning(NOT_COMMITTED, self._topic)
+    def __del__(self) -> None:
+        """Report the events of a session that was never closed, as after `with Session.begin():`."""
+        if self.follows_commit and (topic := self.find_lost_topic()):
+            self.report(topic)
 
 
-@cache
+@functools.cache
 def listen_to_sessions() -> None:
-    """Add the listeners, once for all sessions. `add` cannot do that, because it may run within such a listener."""
-    event.listen(Session, "before_commit", _stop_watch)
-    event.listen(Session, "after_commit", _stop_watch)  # for an `add` within a two-phase commit
-    event.listen(Session, "after_rollback", _stop_watch)  # `close` does not fire this event
-    event.listen(Session, "after_transaction_end", _check_end)
+    """Set up the checks, once for all sessions and connections."""
     event.listen(Session, "after_commit", _note_commit)
-    event.listen(Session, "after_flush", _note_flush)
+    for owner_class in (Session, Connection):
+        _wrap_close(owner_class)
 
 
-def get_session(db: Any) -> Session | None:
-    """Return the synchronous session to watch, or None for a connection, a proxy, a mock or a scoped session.
-
-    A framework closes a scoped session after it has handled the exception, so a failure would look like a mistake.
-    """
-    if hasattr(db, "session_factory") or not hasattr(db, "in_transaction") or not hasattr(db, "get_bind"):
-        return None
-    session = getattr(db, "sync_session", db)
-    # Proxies and mocks can pass `isinstance`.
-    is_real = issubclass(type(session), Session)
-    return session if is_real else None
-
-
-def watch_session(session: Session, connection: Connection, topic: str, *, began_transaction: bool) -> None:
-    """Note that a session has stored an event."""
-    transaction = session.get_transaction()
-    if transaction is None or transaction in _watches:
-        return
-    if _is_bound_to(session, connection):
+def watch_events(db: Any, connection: Connection, writes: Writes, report: ReportLoss, *, is_scoped: bool) -> None:
+    """Watch the end of the transaction in which `db` has stored an event. `db` may be async, but not scoped."""
+    owner = _get_owner(db)
+    if owner is None or (isinstance(owner, Session) and _is_bound_to(owner, connection)):
         return  # the owner of the connection decides, for example a test fixture
-    _watches[transaction] = Watch(session, connection, topic, began_transaction=began_transaction)
+    watch = vars(owner).get(WATCH)
+    if watch is not None and watch.writes is writes:
+        return
+    if connection.dialect.is_async:
+        _wrap_async_closes()
+    watch = Watch(
+        writes=writes,
+        connection=weakref.ref(connection),
+        report=report,
+        process_id=os.getpid(),
+        follows_commit=HAS_COMMITTED in vars(owner),
+        is_scoped=is_scoped,
+    )
+    vars(owner)[WATCH] = watch
+    if watch.follows_commit:
+        _late_watches[id(watch)] = watch
+
+
+def free_forgotten_sessions() -> None:
+    """Let the sessions that were neither closed nor kept report their lost events now."""
+    if any(watch.find_lost_topic() for watch in _late_watches.values()):
+        gc.collect()
+
+
+def _get_owner(db: Any) -> Session | Connection | None:
+    """Return the synchronous session or connection of `db`, or None for a proxy or a mock."""
+    owner = getattr(db, "sync_session", None) or getattr(db, "sync_connection", None) or db
+    is_real = issubclass(type(owner), Session | Connection)  # proxies and mocks can pass `isinstance`
+    return owner if is_real else None
 
 
 def _is_bound_to(session: Session, connection: Connection) -> bool:
@@ -109,26 +104,58 @@ def _is_bound_to(session: Session, connection: Connection) -> bool:
     return connection is session.bind or connection in session.binds.values()
 
 
-def _has_committed_all(session: Session) -> bool:
-    """Return whether a session has committed, and has changed no object since."""
-    return id(session) in _committed_sessions and not (session.new or session.dirty or session.deleted)
-
-
 def _note_commit(session: Session) -> None:
     if not session.in_nested_transaction():
-        _committed_sessions[id(session)] = session
+        vars(session)[HAS_COMMITTED] = True
 
 
-def _note_flush(session: Session, _context: object) -> None:
-    _committed_sessions.pop(id(session), None)
+def _wrap_close(owner_class: Any) -> None:
+    close: Callable[..., None] = owner_class.close
+
+    @functools.wraps(close)
+    def close_and_check(owner: Session | Connection, *args: Any, **kwargs: Any) -> None:
+        error = _end_watch(owner, has_failed=sys.exception() is not None)
+        close(owner, *args, **kwargs)
+        if error is not None:
+            raise error
+
+    owner_class.close = close_and_check
 
 
-def _stop_watch(session: Session) -> None:
-    transaction = session.get_transaction()
-    if transaction is not None and (watch := _watches.pop(transaction, None)):
-        watch.stop()
+@functools.cache
+def _wrap_async_closes() -> None:
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession  # it needs greenlet
+
+    for owner_class in (AsyncSession, AsyncConnection):
+        _wrap_async_close(owner_class)
 
 
-def _check_end(_session: Session, transaction: SessionTransaction) -> None:
-    if watch := _watches.pop(transaction, None):
-        watch.check_end()
+def _wrap_async_close(owner_class: Any) -> None:
+    """Look for an exception when `close` is called. It then runs in another task or greenlet, which has none."""
+    close: Callable[..., Any] = owner_class.close
+
+    @inspect.markcoroutinefunction
+    @functools.wraps(close)
+    def note_failure_and_close(db: Any, *args: Any, **kwargs: Any) -> Any:
+        if sys.exception() is not None and (owner := _get_owner(db)) is not None:
+            _end_watch(owner, has_failed=True)
+        return close(db, *args, **kwargs)
+
+    owner_class.close = note_failure_and_close
+
+
+def _end_watch(owner: Session | Connection, *, has_failed: bool) -> Exception | None:
+    """Stop watching a session or connection that is about to close. Report a loss, and return its error."""
+    watch: Watch | None = vars(owner).pop(WATCH, None)
+    if watch is None:
+        return None
+    topic = watch.find_lost_topic()
+    watch.writes.event_topic = None
+    connection = watch.connection()
+    if topic is None or has_failed or connection is None or connection.invalidated:
+        return None
+    if watch.is_scoped and not watch.follows_commit:
+        return None
+    if isinstance(owner, Session) and (owner.new or owner.dirty or owner.deleted):
+        return None
+    return watch.report(topic)

@@ -3,33 +3,29 @@
 import asyncio
 import functools
 import inspect
-import weakref
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from sqlalchemy import Connection, Engine, Transaction, event
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
 from redbroker.features.outbox.drivers import unwrap_aiosqlite
-from redbroker.features.outbox.with_sqlalchemy.internals import (
-    is_flushing,
-    is_in_outermost_savepoint,
-    note_connection,
-)
+from redbroker.features.outbox.with_sqlalchemy.internals import is_flushing, note_connection
 from redbroker.features.outbox.with_sqlalchemy.session_connections import (
     check_database,
     check_new_connection,
     choose_connection,
     commits_each_statement,
+    describe_database,
     watch_connections,
 )
 
 UNAWAITED_CALLS = "_redbroker_unawaited_calls"
 """An attribute that we add to a session or connection. A session may not be hashable, so it cannot be a key."""
 
-_held_transactions = weakref.WeakSet[Transaction]()
-"""The transactions on SQLite that a savepoint of `_hold_transaction_open` keeps open."""
+_sqlite_files: set[str] = set()
+"""The databases of `begin_before_savepoints`."""
 
 
 @functools.cache
@@ -38,15 +34,25 @@ def listen_to_transactions() -> None:
     event.listen(Session, "after_begin", note_connection)
     event.listen(Session, "after_begin", check_new_connection)
     event.listen(Session, "before_commit", _refuse_commit_without_await)
+    event.listen(Engine, "savepoint", _begin_before_savepoint)
 
 
-def check_transaction(db: Any, engine: Engine, database: str, *, strict: bool) -> Connection:
+def begin_before_savepoints(sqlite_file: str) -> None:
+    """From now on, make sure that each savepoint in this database is part of a transaction.
+
+    By default, sqlite3 sends BEGIN only before the first change. If a SAVEPOINT comes earlier, SQLite takes it for the
+    transaction, and its RELEASE commits: rows without their later event, or an event without its later rows.
+    """
+    _sqlite_files.add(sqlite_file)
+
+
+def check_transaction(db: Any, engine: Engine, database: str) -> Connection:
     """Return the connection of a session or connection, in a transaction. Flush a session; begin one if needed.
 
     `database` is what `describe_database` returns for the engine.
 
-    Raises if `check_database` refuses it, or if it commits each statement by itself. If a session has
-    two connections to that database, a warning is logged, or with `strict`, RuntimeError is raised.
+    Raises if `check_database` refuses it, or if it commits each statement by itself. Raises RuntimeError if a session
+    writes to that database on two connections.
     """
     connection: Connection
     if hasattr(db, "get_bind"):  # a session, or a proxy for one
@@ -56,16 +62,14 @@ def check_transaction(db: Any, engine: Engine, database: str, *, strict: bool) -
         if not is_flushing(session):
             session.flush()
         connection = choose_connection(session, engine.url)
-        watch_connections(session, database, strict=strict)
+        watch_connections(session, connection, database)
     else:
         connection = db
     if not hasattr(connection, "exec_driver_sql"):
         raise TypeError("The first argument is wrong. Fix: pass your session or connection of SQLAlchemy.")
-    check_database(connection.engine.url, engine.url, strict=strict)
+    check_database(connection.engine.url, engine.url)
     if not connection.in_transaction():
         connection.begin()
-    if connection.dialect.name == "sqlite":
-        _guard_sqlite_savepoint(connection)
     if commits_each_statement(connection):
         raise RuntimeError("No transaction is open. Fix: use a connection without AUTOCOMMIT.")
     return connection
@@ -128,30 +132,12 @@ def _refuse_commit_without_await(sync_db: Session | Connection) -> None:
             raise RuntimeError("A call of outbox.add or inbox.is_new has not run before the commit. Fix: await it.")
 
 
-def _guard_sqlite_savepoint(connection: Connection) -> None:
-    """Make sure that the end of the open savepoint, if there is one, does not commit the transaction.
-
-    By default, sqlite3 sends BEGIN only before the first change. If a SAVEPOINT comes earlier, SQLite takes it for the
-    transaction, and its RELEASE commits. The listener is on this `Connection` alone, and does not return to the pool.
-    """
-    if not connection.in_nested_transaction():
+def _begin_before_savepoint(connection: Connection, _name: str | None) -> None:
+    if connection.dialect.name != "sqlite" or describe_database(connection.engine.url) not in _sqlite_files:
         return
     driver = unwrap_aiosqlite(connection.connection.driver_connection)
     if driver.isolation_level is None or getattr(driver, "autocommit", None) is True:
         return  # the application sends BEGIN and COMMIT itself, if it wants them
-    if not event.contains(connection, "release_savepoint", _hold_transaction_open):
-        event.listen(connection, "release_savepoint", _hold_transaction_open)
-
-
-def _hold_transaction_open(connection: Connection, name: str, _context: None) -> None:
-    """Before the outermost savepoint is released, set a second one with its name, once in each transaction.
-
-    RELEASE then ends only the second one. The first stays until the transaction commits or is rolled back.
-    """
-    transaction = connection.get_transaction()
-    is_outermost = is_in_outermost_savepoint(connection)
-    if is_outermost is False or transaction in _held_transactions:
-        return
-    connection.dialect.do_savepoint(connection, name)  # in doubt, for each savepoint
-    if is_outermost and transaction is not None:
-        _held_transactions.add(transaction)
+    if not driver.in_transaction:
+        # A deferred transaction that has read cannot wait for the relay's writes, and fails at once.
+        connection.exec_driver_sql("BEGIN IMMEDIATE")

@@ -27,6 +27,7 @@ from tests.admin.reports.test_dead_letters import bury
 from tests.app.handlers.order.test_waiting_partition import Ordered, Registered
 from tests.support.command import command, own_process
 from tests.support.console import Site, allow, as_alice, running_console
+from tests.support.relays import ignore_topic_limits
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
@@ -265,6 +266,7 @@ async def test_an_outbox_with_a_failed_event_is_named_also_by_a_trace(site: Site
     app = RedBroker(site.storage, service_name="shop")
     orders = app.topic("orders", configs={"max.message.bytes": 1_000})
     events = app.outbox(database)
+    ignore_topic_limits(events)
     async with app:
         with database.begin() as transaction:
             events.add(transaction, orders, os.urandom(5_000), key=b"order-1")

@@ -124,7 +124,7 @@ class Service:
     def __init__(self, url: str, database: sa.Engine | None) -> None:
         self.app = RedBroker(url)
         self.database = database
-        self.outbox: Any = None if database is None else self.app.outbox(database, strict=True)
+        self.outbox: Any = None if database is None else self.app.outbox(database)
         self.queue = self.app.queue("numbers", value=int, priorities=True)
         self.ran = set[int]()
 

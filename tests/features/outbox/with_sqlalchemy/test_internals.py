@@ -69,9 +69,9 @@ def run_tests(libraries: Path, tests: list[str], *options: str) -> None:
     [
         (["_execute_context", "_commit_impl"], GUARDS + HANDLERS),
         (["_handle_dbapi_exception", "_flushing", "_connections", "_all_registries"], GUARDS + HANDLERS),
-        (["_flushing", "_connections", "_previous_nested"], ["with_sqlalchemy/test_user_transactions.py"]),
+        (["_flushing", "_connections"], ["with_sqlalchemy/test_user_transactions.py"]),
     ],
-    ids=["hooks", "sessions", "savepoints"],
+    ids=["hooks", "sessions", "flushes"],
 )
 def test_the_guards_hold_without_private_names(tmp_path: Path, names: list[str], tests: list[str]) -> None:
     copy_with_other_names("sqlalchemy", names, tmp_path)

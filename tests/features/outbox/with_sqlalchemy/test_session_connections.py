@@ -1,6 +1,5 @@
-"""With two engines for one database, our row commits with the session's rows, or that is reported."""
+"""With two engines for one database, our row commits with the session's rows, or nothing commits."""
 
-import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -15,7 +14,7 @@ from tests.support.outbox_service import METADATA, column
 pytestmark = pytest.mark.slow
 
 
-WARNING = "two connections to the database"
+REFUSAL = "two connections to the database"
 WRITERS = "SELECT xmin::text FROM orders UNION SELECT xmin::text FROM {}"
 OUTBOX_WRITERS = WRITERS.format("redbroker_outbox")
 
@@ -31,10 +30,10 @@ class Invoice(Base):
     __table__ = METADATA.tables["invoices"]
 
 
-def declare_add(engine: Any, *, strict: bool = False) -> Callable[[Any], Any]:
+def declare_add(engine: Any) -> Callable[[Any], Any]:
     app = RedBroker()
     orders = app.topic("orders")
-    outbox = app.outbox(engine, strict=strict)
+    outbox = app.outbox(engine)
     return lambda db: outbox.add(db, orders, b"")
 
 
@@ -57,7 +56,7 @@ def open_session(engine: sa.Engine, routing: str) -> Session:
     [("all models", False), ("all models", True), ("get_bind", False), ("get_bind", True), ("one model", False)],
 )
 def test_the_event_is_in_the_transaction_of_the_rows(engine: sa.Engine, routing: str, adds_first: bool) -> None:
-    add = declare_add(engine, strict=True)
+    add = declare_add(engine)
     with open_session(engine, routing) as db, db.begin():
         if adds_first:
             add(db)
@@ -98,14 +97,10 @@ def test_a_connection_for_reads_does_not_get_the_event(engine: sa.Engine, option
     assert len(column(engine, OUTBOX_WRITERS)) == 1
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("second_opens", ["before add", "after add", "in the commit"])
-def test_a_second_connection_is_reported(
-    engine: sa.Engine, caplog: pytest.LogCaptureFixture, second_opens: str, strict: bool
-) -> None:
-    add = declare_add(engine, strict=strict)
-    expectation = pytest.raises(RuntimeError, match=WARNING) if strict else contextlib.nullcontext()
-    with expectation, open_session(engine, "one model") as db, db.begin():
+def test_a_write_on_a_second_connection_is_refused(engine: sa.Engine, second_opens: str) -> None:
+    add = declare_add(engine)
+    with pytest.raises(RuntimeError, match=REFUSAL), open_session(engine, "one model") as db, db.begin():
         db.add(Invoice(number=1))
         if second_opens == "before add":
             db.add(Order(number=1))
@@ -114,15 +109,15 @@ def test_a_second_connection_is_reported(
             db.add(Order(number=1))
         if second_opens == "after add":
             db.flush()
-    assert (WARNING in caplog.text) != strict
-    assert len(column(engine, OUTBOX_WRITERS)) == (0 if strict else 2)
+    assert not column(engine, OUTBOX_WRITERS)
 
 
 def test_a_caught_error_commits_nothing_and_spares_the_next_transaction(engine: sa.Engine) -> None:
     with open_session(engine, "one model") as db:
-        declare_add(engine, strict=True)(db)
-        with pytest.raises(RuntimeError, match=WARNING):
-            db.scalars(sa.select(Order))
+        declare_add(engine)(db)
+        db.scalars(sa.select(Order)).all()  # it may read
+        with pytest.raises(RuntimeError, match=REFUSAL):
+            db.execute(sa.insert(Order).values(number=2))
         with pytest.raises(sa.exc.PendingRollbackError):
             db.commit()
         db.rollback()
@@ -136,8 +131,8 @@ def test_a_caught_error_commits_nothing_and_spares_the_next_transaction(engine: 
 async def test_an_async_session_is_checked_too(database: Any, engine: sa.Engine) -> None:
     async with AsyncSession(database, binds={Order: database.execution_options(logging_token="orders")}) as db:
         db.add(Invoice(number=1))
-        await declare_add(database, strict=True)(db)
+        await declare_add(database)(db)
         db.add(Order(number=1))
-        with pytest.raises(RuntimeError, match=WARNING):
+        with pytest.raises(RuntimeError, match=REFUSAL):
             await db.commit()
     assert not column(engine, OUTBOX_WRITERS)

@@ -176,21 +176,10 @@ async def test_only_events_remain_whose_savepoints_and_transaction_commit(
     assert column(engine, EVENT_IDS) == committed
 
 
-def test_another_name_of_the_host_in_the_query_only_warns(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_database_in_the_query_of_the_url_counts(engine: sa.Engine) -> None:
     app = RedBroker()
     orders = app.topic("orders")
     outbox = app.outbox(engine)
-    same_database = sa.create_engine(engine.url.update_query_dict({"host": "localhost"}), poolclass=sa.NullPool)
-    with Session(same_database) as db, db.begin():
-        event_id = outbox.add(db, orders, b"")
-    assert column(engine, EVENT_IDS) == [event_id]
-    assert f"is in the database localhost:{engine.url.port}/" in caplog.text
-
-
-def test_with_strict_a_database_in_the_query_of_the_url_counts(engine: sa.Engine) -> None:
-    app = RedBroker()
-    orders = app.topic("orders")
-    outbox = app.outbox(engine, strict=True)
     other_url = engine.url.update_query_dict({"dbname": "postgres"})
     with sa.create_engine(other_url, poolclass=sa.NullPool).begin() as db, pytest.raises(ValueError, match="/postgres"):
         outbox.add(db, orders, b"")
