@@ -26,6 +26,7 @@ from redbroker.app.wiring.connection import Connection
 from redbroker.app.wiring.consumer import Consumer as AsyncConsumer
 from redbroker.app.wiring.producer import Producer as AsyncProducer
 from redbroker.base.durations import Duration
+from redbroker.base.secret import hide_locals
 from redbroker.client.blocking_client import Blocking
 from redbroker.client.consumer.commits import Offsets
 from redbroker.client.consumer.work import Work as AsyncWork
@@ -76,6 +77,7 @@ class Producer(Blocking):
 
     async_class = AsyncProducer
 
+    @hide_locals
     def __init__(
         self,
         storage: str | Connection | None = None,
@@ -207,6 +209,7 @@ class Consumer(Blocking):
     cancels_calls = True
     _finishes_close = True  # so that it commits, and leaves its group
 
+    @hide_locals
     def __init__(
         self,
         *topics: str,
@@ -369,6 +372,7 @@ class Admin(Blocking):
 
     async_class = AsyncAdmin
 
+    @hide_locals
     def __init__(
         self,
         storage: str | Connection | None = None,

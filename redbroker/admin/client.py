@@ -25,6 +25,7 @@ from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.command_lines import continue_message
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.secret import hide_locals
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import ClientConfig, warn_once
 from redbroker.client.connection import Connection, configure_client
@@ -114,6 +115,7 @@ class Admin:
     _connection_class: ClassVar[type[Connection] | None] = None
     """What it creates if it gets no `Connection` to share. Without one, it can only share."""
 
+    @hide_locals
     def __init__(
         self,
         storage: str | Connection | None = None,

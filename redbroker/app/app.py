@@ -33,6 +33,7 @@ from redbroker.app.values.encoding import Encoding
 from redbroker.app.wiring.connection import Connection
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
+from redbroker.base.secret import hide_locals
 from redbroker.client.connection import configure_client
 from redbroker.client.keywords import AppSettings
 from redbroker.client.types import Sent
@@ -124,6 +125,7 @@ class RedBroker(StreamSources):
 
     queues: dict[str, jobs.Queue[Any]]
 
+    @hide_locals
     def __init__(self, storage: str | Connection | None = None, **settings: Unpack[AppSettings]) -> None:
         from redbroker.app.hosting.host import Host  # a module that only names `RedBroker` needs no clients
 

@@ -9,6 +9,7 @@ from typer.main import get_command
 
 from redbroker.app.commands import NAMES
 from redbroker.base.errors import UsageError
+from redbroker.base.secret import cut_url
 from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 from redbroker.cli import login
 from redbroker.cli.service_commands import add_service_command
@@ -107,6 +108,16 @@ class _LazyGroup(TyperGroup):
         if args[0] in COMMANDS:
             self.add_command(load_command(args[0]))
         return super().resolve_command(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the command. Typer's error for a wrong word repeats it, so cut a URL there: it may have a password."""
+        urls = [word for word in ctx.args if "://" in word]
+        try:
+            return super().invoke(ctx)
+        except typer.TyperException as error:
+            for url in urls:
+                error.message = error.message.replace(url, cut_url(url))
+            raise
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """List the commands by section, and only then the options, which few calls need."""

@@ -90,9 +90,7 @@ def init(
         log_change(load_redis_settings(url), "create cluster", voters=voters)
     if output is Format.JSON:
         warnings = [str(finding) for finding in plan.findings]
-        # Unless the user typed the whole URL, it can have a password from the environment, which must not be printed.
-        shown_url = url if url == voters else format_storage_name(url)
-        print_json({"cluster_id": plan.state.cluster_id, "storage_url": shown_url, "warnings": warnings})
+        print_json({"cluster_id": plan.state.cluster_id, "storage_url": format_storage_name(url), "warnings": warnings})
         return
     from redbroker.cli.cluster_view import render_findings
 

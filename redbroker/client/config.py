@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from redbroker.base.errors import suggest_similar_name
+from redbroker.base.secret import cut_url
 from redbroker.client.foreign_settings import get_advice
 from redbroker.settings.config import (
     COMMANDS_ONLY,
@@ -109,7 +110,8 @@ def _validate[C: ClientConfig](model: type[C], settings: Mapping[str, Any]) -> C
     except ValidationError as error:
         first_error = error.errors()[0]
         name = str(first_error["loc"][0]) if first_error["loc"] else _get_client_name(model)
-        raise SettingsError(f"{name} = {first_error.get('input')!r} is wrong: {first_error['msg']}.") from None
+        value = cut_url(repr(first_error.get("input")))
+        raise SettingsError(f"{name} = {value} is wrong: {first_error['msg']}.") from None
 
 
 def _convert_unit(model: type[ClientConfig], name: str, value: Any) -> Any:
@@ -117,7 +119,7 @@ def _convert_unit(model: type[ClientConfig], name: str, value: Any) -> Any:
     try:
         return convert_to_setting_unit(name, value, whole_ms=model.model_fields[name].annotation is not float)
     except ValueError as reason:
-        raise SettingsError(f"{name} = {value!r} is wrong: {reason}.") from None
+        raise SettingsError(f"{name} = {cut_url(repr(value))} is wrong: {reason}.") from None
 
 
 def _get_client_name(model: type[ClientConfig]) -> str:

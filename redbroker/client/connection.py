@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, Unpack
 from redbroker.base.background import Bookkeeping
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_own_logs
+from redbroker.base.secret import hide_locals
 from redbroker.base.short_errors import omit_traceback
 from redbroker.base.troubles import Troubles
 from redbroker.client.clock import Clock
@@ -59,6 +60,7 @@ class Connection:
     refuses_lossy_storage = True
     """Whether its producers refuse a Redis that is known to lose data."""
 
+    @hide_locals
     def __init__(self, storage: str | Settings | None = None, **settings: Unpack[ConnectionSettings]) -> None:
         """Read the settings, and import the modules that connecting needs. Only `async with` connects."""
         escape_own_logs()  # from now on, control characters in RedBroker's log messages are escaped

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from redbroker.base.secret import Secret
 from redbroker.base.text_files import strip_quotes
 
 if TYPE_CHECKING:
@@ -17,9 +18,10 @@ EMBEDDED = "embedded:"
 SCHEME_ALIASES = {"valkey": "redis", "valkeys": "rediss", "redis+socket": "unix", "socket": "unix"}
 URL_PARTS = re.compile(r"(?:([^?]*)@)?([^/?]*)([^?]*)\??(.*)", re.DOTALL)
 """Splits a URL without its scheme into login, hosts, path and options."""
-OPTIONS_WITHOUT_QUESTION_MARK = re.compile(r"(?!/).*[=&#]")
-CUT_OFF_PASSWORD = re.compile(r"[^\[/:;]*:(?!\d+([,;/ ]|$))")
-"""Matches `user:passw`, where no port follows the colon: the URL was cut off in its password."""
+KNOWN_SCHEME = re.compile(r"(redis|valkey|sentinel|unix|socket|kafka)[a-z_+]*")
+HOST_AND_PORT = re.compile(r"([\w.-]*|\[[\da-fA-F:.]+(%\w+)?\])(:\d{1,5})?")
+DATABASE_PATH = re.compile(r"\d{0,5}/*")
+SENTINEL_PATH = re.compile(r"[^/=&#]*(/\d{0,5})?/*")
 TLS_OR_LOGIN_OPTION = re.compile("ssl_|username|password|credential")
 
 
@@ -100,21 +102,20 @@ def uses_tls(url: str) -> bool:
 
 
 def redact_url(url: str) -> str:
-    """Return the URL without its passwords, even if it cannot be parsed. It keeps no option except `db`."""
+    """Return the URL without its passwords, and without options except `db`.
+
+    If any part is not what belongs at its position, it may be a password, and only the scheme is shown.
+    The outbox stores the result, so that of a valid URL must not change.
+    """
     scheme, separator, rest = url.partition("://")
-    if not separator or re.search("[:@,]", scheme):
+    if not separator or not KNOWN_SCHEME.fullmatch(scheme):
         return "…"
-    only_scheme = f"{scheme}{separator}…"
     credentials, at_sign, location = rest.rpartition("@")
-    # In each of the next three cases it is unclear which part is the password, so only the scheme is shown.
-    if "?" in credentials:  # a password contains "?", or an option contains "@"
-        return only_scheme
     location, question_mark, options = location.partition("?")
-    if OPTIONS_WITHOUT_QUESTION_MARK.match(location):
-        return only_scheme
-    if not at_sign and CUT_OFF_PASSWORD.match(location):
-        return only_scheme
-    if not re.fullmatch(r"(db=\d+)?", options):
+    # With a "?" before the "@", it is unclear whether a password contains the first, or an option the second.
+    if "?" in credentials or not _is_valid_location(scheme, location, url):
+        return f"{scheme}{separator}…"
+    if not re.fullmatch(r"(db=\d{1,5})?", options):
         options = "…"
     user, colon, _ = credentials.partition(":")
     if colon and "@" not in user:
@@ -126,14 +127,29 @@ def redact_url(url: str) -> str:
     return f"{scheme}{separator}{login}{location}{question_mark}{options}"
 
 
-def url_with_voters(settings: Settings, voters: str) -> str:
+def _is_valid_location(scheme: str, location: str, url: str) -> bool:
+    """Return whether the part between the login and the options has only hosts, ports and the path of its scheme."""
+    if SCHEME_ALIASES.get(scheme, scheme) == "unix":
+        return location.startswith("/") or url.startswith(f"{scheme}:///")  # in the latter, "@" is part of the path
+    if is_kafka(url):
+        location = location.replace(" ", ",")
+    valid_path = SENTINEL_PATH if scheme.endswith("+sentinel") else DATABASE_PATH
+    for listed_url in re.split(f"[;,]{re.escape(scheme)}://", location):
+        hosts, _, path = listed_url.partition("/")
+        has_valid_hosts = all(HOST_AND_PORT.fullmatch(host.strip()) for host in hosts.split(","))
+        if not (has_valid_hosts and valid_path.fullmatch(path)):
+            return False
+    return True
+
+
+def url_with_voters(settings: Settings, voters: str) -> Secret:
     """Return the storage URL for the value of the flag `--voters`.
 
     If `voters` is a URL, it is returned as it is. Otherwise it is a list, `HOST:PORT,…`. The result is then a
     `redis+voters://` URL with these hosts, which keeps the TLS options, user and passwords of `settings.storage_url`.
     """
     if "://" in voters:
-        return voters
+        return Secret(voters)
     url = normalize_url(settings.storage_url)
     scheme, _, rest = url.partition("://")
     tls = uses_tls(url)
@@ -147,4 +163,4 @@ def url_with_voters(settings: Settings, voters: str) -> str:
         options = "&".join(kept_options)
     new_scheme = "rediss+voters" if tls else "redis+voters"
     query = f"?{options}" if options else ""
-    return f"{new_scheme}://{credentials}{at_sign}{voters}{query}"
+    return Secret(f"{new_scheme}://{credentials}{at_sign}{voters}{query}")

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from redbroker.base.errors import suggest_similar_name
+from redbroker.base.secret import Secret, cut_url, hide_locals
 from redbroker.base.text_files import NotUtf8Error, clean_env_value, decode_text
 from redbroker.settings import parsers
 from redbroker.settings.cluster_rules import ClusterRules
@@ -94,6 +95,7 @@ class Settings(ClusterRules, InnerLimits):
 
     model_fields: ClassVar[Mapping[str, Field]]
 
+    @hide_locals
     def __init__(self, **arguments: Any) -> None:
         """Read the settings. Arguments override environment variables, and these override the file.
 
@@ -124,7 +126,8 @@ class Settings(ClusterRules, InnerLimits):
     def model_copy(self, *, update: Mapping[str, Any]) -> Settings:
         """Return a copy of these settings with the values in `update`, which are not checked."""
         copy = object.__new__(Settings)
-        copy.__dict__.update({**self.__dict__, **update})
+        copy.__dict__.update(self.__dict__)
+        copy.__dict__.update({name: _mark_secret(name, value) for name, value in update.items()})
         return copy
 
     def model_dump(self) -> dict[str, Any]:
@@ -317,6 +320,7 @@ class Settings(ClusterRules, InnerLimits):
     # --- logins with tokens (OAUTHBEARER) ----------------------------------------------------------------------
     oauth_jwks_url: str | None = field(
         None,
+        repr=False,
         description="URL of the JSON Web Key Set that verifies tokens: https://, file:///, or http:// on this machine.",
     )
     oauth_tls_ca_file: Path | None = field(
@@ -361,6 +365,7 @@ class Settings(ClusterRules, InnerLimits):
     # --- tiered storage --------------------------------------------------------------------------------------
     tier_url: str | None = field(
         None,
+        repr=False,
         description="Bucket for the older records of topics with remote.storage.enable=true: s3://BUCKET/PREFIX, gs://,"
         " az:// or file:///FOLDER, which all workers can reach. The credentials come from the environment, as for other"
         " programs. Workers without this setting use the bucket of the others.",
@@ -413,6 +418,7 @@ class Settings(ClusterRules, InnerLimits):
     log_level: str = field("info", pattern="^(debug|info|warning|error)$", description="debug, info, warning or error.")
 
     @classmethod
+    @hide_locals
     def load(cls, **flags: Any) -> Settings:
         """Read the settings from flags (None: not set), environment variables and the file.
 
@@ -488,7 +494,7 @@ def _read_config_file() -> dict[str, Any]:
     try:
         values = tomllib.loads(decode_text(Path(file).expanduser().read_bytes()))
     except FileNotFoundError:
-        raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, but there is no such file.") from None
+        raise SettingsError(f"{ENV_PREFIX}CONFIG names {cut_url(file)}, but there is no such file.") from None
     except OSError as error:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which cannot be read: {error.strerror}.") from None
     except NotUtf8Error as error:
@@ -509,7 +515,12 @@ def _parse_setting(name: str, value: object) -> object:
         hint = explain_removal(name) or suggest_similar_name(name, Settings.model_fields)
         raise SettingsError(f"{name} is not a setting{hint}")
     try:
-        return definition.parse(value)
+        return _mark_secret(name, definition.parse(value))
     except ValueError as reason:
-        value_in_message = f" = {value!r}" if definition.repr else ""
+        value_in_message = f" = {cut_url(repr(value))}" if definition.repr else ""
         raise SettingsError(f"{name}{value_in_message} is wrong: {reason}.") from None
+
+
+def _mark_secret(name: str, value: object) -> object:
+    """Return a plain string as a `Secret` if the setting can contain one. Other values stay as they are."""
+    return Secret(value) if type(value) is str and not Settings.model_fields[name].repr else value

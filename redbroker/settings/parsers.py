@@ -5,6 +5,8 @@
 
 import re
 
+NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)
+REGISTRY_URL = re.compile(r"https?://(\S*@)?([\w.-]+|\[[\da-f:.]+\])(:\d{1,5})?(/[^\s?#]*)?", re.IGNORECASE)
 SASL_MECHANISMS = ("SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER")
 
 
@@ -26,10 +28,15 @@ def normalise_url(value: str) -> str:
 
 
 def parse_registry_url(value: str) -> str:
-    """Return the normalised URL of a schema registry. Raises ValueError if it has another scheme."""
+    """Return the normalised URL of a schema registry. Raises ValueError if it has another form.
+
+    The HTTP client would repeat the wrong part in its error, and that may be the password.
+    """
     url = normalise_url(value)
     if not re.fullmatch(r"https?://\S+(, +https?://\S+)*|mock://\S*", url):
         raise ValueError("expected a URL that begins with http:// or https://, or mock:// for a registry in memory")
+    if not url.startswith("mock://") and not all(map(REGISTRY_URL.fullmatch, NEXT_URL.split(url))):
+        raise ValueError("expected https://USER:PASSWORD@HOST:PORT/PATH, in which only the host is required")
     return url
 
 

@@ -45,11 +45,40 @@ def test_a_folder_as_other_files_hand_it_over(monkeypatch: pytest.MonkeyPatch, t
         ("sentinel://secret@a:1;sentinel://secret@b:1", "sentinel://…@b:1"),
         ("unix:///run/redis.sock?db=2", "unix:///run/redis.sock?db=2"),
         ("unix://:secret@/run/redis.sock", "unix://:…@/run/redis.sock"),
+        ("redis://host:1/secret", "redis://…"),
+        ("redis://host:1/0/secret", "redis://…"),
+        ("redis://host:1/12345678", "redis://…"),
+        ("redis://user:sec@host:ret", "redis://…"),
+        ("redis://host:1@user:secret", "redis://…"),
+        ("redis://host:1 secret", "redis://…"),
+        ("redis://user%3Asecret%40host", "redis://…"),
+        ("redis+sentinel://host/main/secret", "redis+sentinel://…"),
+        ("kafka://host:1/secret", "kafka://…"),
+        ("sec://ret", "…"),
         ("embedded:/data", "embedded:/data"),
     ],
 )
 def test_messages_name_the_storage_without_its_passwords(url: str, name: str) -> None:
     assert format_storage_name(url) == name
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://",
+        "redis:///2",
+        "redis://:6379",
+        "valkeys://a.example.com:1, b_2:2//",
+        "redis://[::1]:1?db=3",
+        "redis://a:1/3;redis://b:2",
+        "redis+sentinel://a:1,b/my-master/2",
+        "redis+socket:///run/a b.sock",
+        "kafka://a:1,kafka://b:2",
+        "kafka+sasl_ssl://a:1 b:2/",
+    ],
+)
+def test_a_valid_url_without_a_login_is_its_own_name(url: str) -> None:
+    assert format_storage_name(url) == url
 
 
 @pytest.mark.parametrize(

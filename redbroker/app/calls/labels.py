@@ -12,11 +12,11 @@ from redbroker.engine.rules.member_label import MemberLabel, build_label
 
 
 def find_calling_module() -> str:
-    """Return the name of the module whose code has called the function that calls this one."""
+    """Return the name of the module that creates an app. Its constructor calls this, below `hide_locals`."""
     frame = inspect.currentframe()
-    if frame is None or frame.f_back is None or frame.f_back.f_back is None:
-        return UNNAMED
-    return find_module_name(frame.f_back.f_back.f_globals)
+    for _ in ("this function", "the constructor", "its decorator"):
+        frame = frame and frame.f_back
+    return UNNAMED if frame is None else find_module_name(frame.f_globals)
 
 
 def format_function_names(functions: Iterable[Callable[..., Any]]) -> str:

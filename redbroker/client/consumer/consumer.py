@@ -22,6 +22,7 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
+from redbroker.base.secret import hide_locals
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client, preload_for_reading
 from redbroker.client.consumer import log_offsets
@@ -58,6 +59,7 @@ class Consumer:
     _connection_class: ClassVar[type[Connection] | None] = None
     """What it creates if it gets no `Connection` to share. Without one, it can only share."""
 
+    @hide_locals
     def __init__(
         self,
         *topics: str,

@@ -23,6 +23,7 @@ from redbroker.base.client_names import find_module_name, name_kafka_client
 from redbroker.base.durations import Duration, StartTime, parse_event_start, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
+from redbroker.base.secret import hide_locals
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
@@ -51,6 +52,7 @@ class Producer:
     _connection_class: ClassVar[type[Connection] | None] = None
     """What it creates if it gets no `Connection` to share. Without one, it can only share."""
 
+    @hide_locals
     def __init__(
         self,
         storage: str | Connection | None = None,

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.secret import Secret
+from redbroker.base.tracebacks import release_frames
 from redbroker.base.version import VERSION
 from redbroker.client.remote.channel import CONNECTION_ERRORS, OLDEST_WORKER, ApiOrName, Channel, is_outdated_worker
 from redbroker.client.remote.login import log_in
@@ -103,7 +105,7 @@ class BrokerConnection:
         while channel and channel.in_flight:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_CHECK_S)
         target = self._target
-        password = target.password() if target.mechanism else ""
+        password = Secret(target.password() if target.mechanism else "")
         try:
             if channel is None:
                 async with asyncio.timeout(target.connect_s):
@@ -115,6 +117,7 @@ class BrokerConnection:
                 self._refuse_outdated_worker(channel)
             await self._log_in(channel, password)
         except (*CONNECTION_ERRORS, KafkaError) as error:
+            release_frames(error)  # their variables have the response, in which a broker may repeat the password
             failure = self._record_failure(error, channel)
             self._disconnect()
             raise failure from None
@@ -148,7 +151,7 @@ class BrokerConnection:
         self._last_failure = KafkaError(code, self._target.reword_message(error.message))
         return self._last_failure
 
-    async def _log_in(self, channel: Channel, password: str) -> None:
+    async def _log_in(self, channel: Channel, password: Secret) -> None:
         """Log in, and note when the login must be repeated. Without a mechanism, check that no login is required."""
         target = self._target
         lifetime_ms = 0

@@ -8,8 +8,8 @@ from base64 import b64decode, b64encode
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.echoes import hide_password
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.secret import Secret, SecretBytes, hide_password
 from redbroker.security.scram import ITERATIONS_MAX, ITERATIONS_MIN, Mechanism, from_salted_password
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ SERVER_FIRST = re.compile(rb"r=([^,]+),s=((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{
 _salt_password = lru_cache(4)(hashlib.pbkdf2_hmac)  # it takes milliseconds, and a process has many connections
 
 
-async def log_in(channel: Channel, mechanism: str, user: str, password: str) -> int:
+async def log_in(channel: Channel, mechanism: str, user: str, password: Secret) -> int:
     """Log in, and return for how many ms this is valid; 0 means always. The `password` of OAUTHBEARER is a token."""
     handshake = await channel.ask("sasl_handshake", mechanism=mechanism)
     if handshake.error_code == ErrorCode.UNSUPPORTED_SASL_MECHANISM and handshake.mechanisms:
@@ -41,7 +41,7 @@ async def log_in(channel: Channel, mechanism: str, user: str, password: str) -> 
     return int(response.session_lifetime_ms)
 
 
-async def _log_in_with_scram(channel: Channel, mechanism: Mechanism, user: str, password: str) -> Any:
+async def _log_in_with_scram(channel: Channel, mechanism: Mechanism, user: str, password: Secret) -> Any:
     """Log in with SCRAM: prove the password, and check that the server knows it, too. Return the last response."""
     nonce = secrets.token_hex(16).encode()
     hash_name = mechanism.hash_name
@@ -56,11 +56,11 @@ async def _log_in_with_scram(channel: Channel, mechanism: Mechanism, user: str, 
     salt = b64decode(match[2])
     iterations = int(match[3])
 
-    salted_password = _salt_password(hash_name, password.encode(), salt, iterations)
+    salted_password = SecretBytes(_salt_password(hash_name, password.encode(), salt, iterations))
     credential = from_salted_password(mechanism, salted_password, iterations, salt)
     client_final = b"c=biws,r=" + server_nonce  # biws is "n,," in Base64: no channel binding
     auth_message = b",".join((client_first, server_first, client_final))
-    client_key = hmac.digest(salted_password, b"Client Key", hash_name)
+    client_key = SecretBytes(hmac.digest(salted_password, b"Client Key", hash_name))
     client_signature = hmac.digest(credential.stored_key, auth_message, hash_name)
     proof = bytes(
         key_byte ^ signature_byte for key_byte, signature_byte in zip(client_key, client_signature, strict=True)
@@ -78,6 +78,7 @@ async def _send(channel: Channel, message: bytes, secret: str = "") -> Any:
 
     Raises SASL_AUTHENTICATION_FAILED with the broker's error, but without `secret`, which the broker may repeat.
     """
+    message = SecretBytes(message)
     response = await channel.ask("sasl_authenticate", auth_bytes=message)
     if response.error_code:
         raise _make_login_error(hide_password(response.error_message or "", secret))

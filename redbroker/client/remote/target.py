@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.secret import hide_locals
 from redbroker.base.text_files import NotUtf8Error, extract_password
 from redbroker.settings.config import Settings, SettingsError
 from redbroker.settings.secret_files import format_path_unless_secret
@@ -61,6 +62,7 @@ class Target(NamedTuple):
     reword_message: Callable[[str], str] = str
 
     @classmethod
+    @hide_locals
     def from_settings(cls, settings: Settings, password: Callable[[], str]) -> Target:
         """Return the target of a command, from `bootstrap_server` and the settings `kafka_…`.
 
@@ -99,6 +101,7 @@ class Target(NamedTuple):
         )
 
     @classmethod
+    @hide_locals
     def from_url(cls, settings: Settings, client_id: str) -> Target:
         """Return the target of the SDK, whose `storage_url` is `kafka[+PROTOCOL]://HOST:PORT,…`.
 
@@ -116,6 +119,7 @@ class Target(NamedTuple):
 
         last_password = ""
 
+        @hide_locals
         def load_password() -> str:
             """Read the password file. If that fails, return the password that was read last, or raise without one."""
             nonlocal last_password
@@ -177,6 +181,7 @@ def _create_tls_context(settings: Settings) -> ssl.SSLContext:
     return context
 
 
+@hide_locals
 def read_password(file: Path) -> str:
     """Return the password or the token in a file with one line. Raises `UsageError`."""
     if str(file) == "-":

@@ -18,10 +18,13 @@ from typing import Any, cast
 import hiredis
 
 from redbroker.base.errors import ErrorCode
+from redbroker.base.secret import SecretBytes
+from redbroker.base.tracebacks import release_frames
 from redbroker.engine.redis.command import Command, ControlCommand, PromptCommand, end_control_commands
 from redbroker.engine.redis.connection_errors import (
     VOTER_WRONG_PASSWORD,
     ClosedInHandshake,
+    ConnectionRejected,
     NoMaster,
     build_rejection,
     check_availability,
@@ -102,7 +105,7 @@ class Connection(asyncio.BufferedProtocol):
         self.last_reply_s = 0.0
         self.server_ids: frozenset[str] = frozenset()
         """The replication id and the run id of the master when this connection was opened. Empty if unknown."""
-        self.login: Login = ("", b"")
+        self.login: Login = ("", SecretBytes())
         self.first_replies: list[Any] = []
         """The replies to the commands that were sent with the login."""
         self.closed = asyncio.Event()
@@ -355,6 +358,8 @@ async def open_connection(
         if connection is not None:
             with contextlib.suppress(Exception):
                 connection.abort(ConnectionError("login failed"))
+        if isinstance(error, StorageError | ConnectionRejected):
+            release_frames(error)  # their variables have the reply, in which some servers repeat the password
         if access.tls is not None and connection is not None and isinstance(error, RESET_ERRORS):
             # With TLS 1.3, a server rejects a client after the handshake. Its reset can hide the alert that says why.
             raise TimeoutError(RESET_AFTER_HANDSHAKE_MESSAGE) from None

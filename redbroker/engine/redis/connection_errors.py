@@ -5,8 +5,8 @@ from typing import Any
 
 import hiredis
 
-from redbroker.base.echoes import hide_password
 from redbroker.base.errors import ErrorKind
+from redbroker.base.secret import hide_password
 from redbroker.engine.health.rejections import LASTING_REJECTIONS, REJECTIONS, find_connection_rejection
 from redbroker.engine.redis.credentials import Login
 

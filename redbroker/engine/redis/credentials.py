@@ -16,6 +16,7 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode
 from redbroker.base.folded_log import RateLimitedLog
+from redbroker.base.secret import SecretBytes
 from redbroker.engine.storage import StorageError
 
 KEPT_S = 30.0
@@ -29,7 +30,7 @@ FIRST_S = 4.0
 
 log = logging.getLogger(__name__)
 
-Login = tuple[str, bytes]
+Login = tuple[str, SecretBytes]
 """A user, or an empty string for the default user, and a password."""
 
 
@@ -161,7 +162,7 @@ def _parse_login(result: Any) -> Login | None:
     user = user or b""
     if not isinstance(user, bytes) or not isinstance(password, bytes):
         return None
-    return user.decode(), password
+    return user.decode(), SecretBytes(password)
 
 
 def _import_provider(name: str) -> Any:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import unquote
 
+from redbroker.base.secret import SecretBytes, hide_locals
 from redbroker.base.text_files import NotUtf8Error, extract_password
 from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 from redbroker.engine.redis.credentials import Credentials, Login
@@ -52,7 +53,7 @@ class Access:
     username: str = ""
     password: str = field(default="", repr=False)
     database: int = 0
-    password_file: Path | None = None
+    password_file: Path | None = field(default=None, repr=False)  # some people set the password itself
     setting: str = "storage_password_file"
     """The name of the setting that contains `password_file`."""
     credentials: Credentials | None = None
@@ -83,13 +84,14 @@ class Access:
             password = self.read_password()
         return self.username, password
 
-    def read_password(self) -> bytes:
+    @hide_locals
+    def read_password(self) -> SecretBytes:
         """Return the password as it is now, without the line end of its file. Raises `StorageError`.
 
         The error does not name the file, because some people set the password itself instead of a path.
         """
         if self.password_file is None:
-            return self.password.encode()
+            return SecretBytes(self.password.encode())
         try:
             with self.password_file.open("rb") as file:
                 password = extract_password(file.read(PASSWORD_BYTES_MAX))
@@ -100,7 +102,7 @@ class Access:
             raise build_url_error(f"The file of {self.setting} cannot be read: {reason}.") from None
         if not password:
             raise build_url_error(f"The file of {self.setting} is empty.")
-        return password.encode()
+        return SecretBytes(password.encode())
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +135,7 @@ class UrlParts(NamedTuple):
     options: dict[str, str]
 
 
+@hide_locals
 def parse_target(settings: Settings, *, find_password: bool = True) -> Target:
     """Parse `storage_url`, and the settings for TLS and logins. Raises `StorageError`.
 
@@ -311,7 +314,7 @@ def _parse_address(url: str, address: str, default_port: int) -> Address:
     """Parse `host`, `host:port` or `[v6]:port`. Raises `StorageError`, whose message shows the redacted `url`.
 
     A host of only digits is rejected: networks accept 379 as an address, and the typo `h:6,379` would send the password
-    there.
+    there. So is a host with `:` or `%` that is no IPv6 address: it may be a login that lacks its `@`.
     """
     address = address.strip()
     host, separator, port = address.rpartition(":")
@@ -319,7 +322,7 @@ def _parse_address(url: str, address: str, default_port: int) -> Address:
         host = address
         port = str(default_port)
     host = host.strip("[]")
-    is_host = re.fullmatch(r"[\w.:%-]{2,}|\w", host) and not host.isdigit()
+    is_host = re.fullmatch(r"[\w.-]{2,}|\w|([\da-fA-F.]*:){2,}[\da-fA-F.]*(%[\w.-]+)?", host) and not host.isdigit()
     is_port = port.isdecimal() and 0 < int(port) < 65536
     if not (is_host and is_port):
         raise build_url_error(f"storage_url {redact_url(url)} has no usable host and port. {ESCAPES_HINT}")

@@ -2,12 +2,12 @@
 
 import functools
 import logging
-import re
 from urllib.parse import parse_qs
 
 from redbroker.base.errors import ErrorCode, suggest_similar_name
 from redbroker.engine.storage import StorageError
 from redbroker.engine.storage_url import redact_url
+from redbroker.settings.config import Settings
 
 REDBROKER_OPTIONS = ("db", "sentinel_username", "sentinel_password", "voters_password")
 IGNORED_OPTIONS = (
@@ -48,18 +48,13 @@ log_once = functools.lru_cache(100)(logging.getLogger(__name__).log)  # a proces
 def read_options(url: str) -> dict[str, str]:
     """Return the options of a URL that have a value. Raises `StorageError` for an unknown or contradictory one.
 
-    The error names an unknown option only if it cannot be a part of a password.
+    The error names an unknown option only if it is one of our settings. Any other word may be a password.
     """
     redacted_url = redact_url(url)
     options: dict[str, str] = {}
     for name, values in parse_qs(url.partition("?")[2], keep_blank_values=True).items():
         if name not in KNOWN_OPTIONS:
-            follows_password = any(earlier.endswith("password") for earlier in options)
-            may_be_secret = redacted_url.endswith("://…") or follows_password
-            if re.fullmatch(r"[\w.-]{1,40}", name) and not may_be_secret:
-                problem = f"the unknown option {name}"
-            else:
-                problem = "an unknown option"
+            problem = f"the unknown option {name}" if name in Settings.model_fields else "an unknown option"
             raise build_url_error(
                 f"storage_url {redacted_url} has {problem}{suggest_similar_name(name, KNOWN_OPTIONS)} {ESCAPES_HINT}"
             )

@@ -14,14 +14,15 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
+from redbroker.base.secret import Secret, format_origin
 from redbroker.features.schemas.libraries import explain_missing_extra
 from redbroker.settings.config import Settings, SettingsError
+from redbroker.settings.parsers import NEXT_URL
 
 if TYPE_CHECKING:
     from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
 
 LOGIN = re.compile(r"\A([^/]*://)(.*)@")
-NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)
 CONTEXT = re.compile(r"(:\.[^:]*:)?")
 THREADS_MAX = 32
 """A thread stays for as long as a registry sends its response byte by byte."""
@@ -98,10 +99,10 @@ def _build_client_configs(urls: str, timeout_s: float) -> list[dict[str, Any]]:
     configs: list[dict[str, Any]] = []
     for url in NEXT_URL.split(urls):
         config = dict(configs[0]) if configs else {}
-        config["url"] = LOGIN.sub(r"\1", url)  # without the login, because httpx logs the URL
+        config["url"] = Secret(LOGIN.sub(r"\1", url))  # without the login, because httpx logs the URL
         if login := LOGIN.search(url):
             user, _, password = login[2].partition(":")
-            config["basic.auth.user.info"] = f"{unquote(user)}:{unquote(password)}"
+            config["basic.auth.user.info"] = Secret(f"{unquote(user)}:{unquote(password)}")
         configs.append(config | {"timeout": timeout_s, "max.retries": 0})
     for config in configs:
         if config["url"].startswith("http://"):  # then each client need not read all certificates
@@ -112,7 +113,7 @@ def _build_client_configs(urls: str, timeout_s: float) -> list[dict[str, Any]]:
 class Registry:
     """A client for one schema registry, which can have several servers: `url` may be a comma-separated list.
 
-    name   the URLs without users and passwords, for messages
+    name   the hosts and ports, for messages. For a registry in memory, its URL
     mock   the client of an in-memory registry, to use instead of the URLs
     """
 
@@ -120,7 +121,8 @@ class Registry:
         self._timeout_s = timeout_s
         self.mock = mock
         self._configs = _build_client_configs(url, timeout_s)
-        self.name = ",".join(config["url"] for config in self._configs)
+        origins = ",".join(format_origin(config["url"]) for config in self._configs)
+        self.name = url if url.startswith("mock://") else origins
         self._thread_slots = threading.Semaphore(THREADS_MAX)
 
     async def run_in_thread[T](self, work: Callable[[], T]) -> T:

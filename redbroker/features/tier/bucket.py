@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 from redbroker.base.errors import ErrorCode, KafkaError, format_install_advice
+from redbroker.base.secret import format_origin, hide_locals
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.storage import StorageError
 
@@ -70,6 +71,7 @@ class MissingObject(KafkaError):
 class Bucket:
     """A folder of a bucket, by its URL. Paths are relative to it."""
 
+    @hide_locals
     def __init__(self, url: str) -> None:
         """Check the URL. The first call opens the bucket: `obstore` does not work in a process that forks later."""
         parts = urlsplit(url)
@@ -78,17 +80,16 @@ class Bucket:
         self._folder = Path(unquote(parts.path)) if parts.scheme == "file" else None
         self._stores: tuple[ObjectStore, ObjectStore] | None = None
         self._ca_bundle_problem = ""
-        if parts.username or parts.password or parts.query or parts.fragment:
+        # A secret key can contain a slash. Then its first part looks like a port.
+        if re.search("[:@]", parts.netloc) or parts.query or parts.fragment:
             raise _build_url_error(
                 "tier_url has more than a bucket and a folder. fix: put credentials into the environment"
             )
         if self._folder and (parts.netloc or len(self._folder.parts) < 2):
-            raise _build_url_error(
-                f"tier_url={url} has no absolute path. fix: use three slashes, as in file:///mnt/records"
-            )
+            raise _build_url_error("tier_url has no absolute path. fix: use three slashes, as in file:///mnt/records")
         if not self._folder and (parts.scheme not in _CREDENTIALS or not parts.netloc):
             raise _build_url_error(
-                f"tier_url={url} is no bucket. fix: use s3://BUCKET/FOLDER, gs://…, az://… or file:///FOLDER"
+                "tier_url is no bucket. fix: use s3://BUCKET/FOLDER, gs://…, az://… or file:///FOLDER"
             )
         if importlib.util.find_spec("obstore") is None:
             raise _build_url_error(f"tier_url needs the package obstore. fix: {format_install_advice('tier')}")
@@ -284,7 +285,8 @@ class Bucket:
             return _build_setup_error(f"There are no credentials for {self.url}. fix: set {credentials}")
         server = ""
         if not self._folder:
-            server = "".join(f" at {name}={value}" for name, value in os.environ.items() if _ENDPOINT.match(name))
+            endpoint_names = filter(_ENDPOINT.match, os.environ)
+            server = "".join(f" at {name}={format_origin(os.environ[name])}" for name in endpoint_names)
         if bad_certificate := _BAD_CERTIFICATE.search(message):
             explanation = self._explain_certificate(bad_certificate[1])
             return _build_setup_error(f"The certificate of {self.url}{server} {explanation}")

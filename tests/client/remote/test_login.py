@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.secret import Secret
 from redbroker.client.remote.login import log_in
 
 
@@ -23,5 +24,5 @@ class EchoingChannel:
 async def test_a_password_that_the_broker_repeats_is_hidden(mechanism: str) -> None:
     channel: Any = EchoingChannel()
     with pytest.raises(KafkaError, match="Rejected: ") as failed:
-        await log_in(channel, mechanism, "alice", "Zq7xK9Wv")
+        await log_in(channel, mechanism, "alice", Secret("Zq7xK9Wv"))
     assert "Zq7x" not in failed.value.message

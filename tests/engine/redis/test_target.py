@@ -58,6 +58,9 @@ def test_every_form_of_url_is_parsed() -> None:
         "redis://h:1;h:2",
         "redis://$HOST:1",
         "redis://::1",
+        "redis://user:hidden:6379",
+        "redis://user%3Ahidden%40h",
+        "redis://h/0/hidden",
     ],
 )
 def test_a_wrong_url_is_rejected_without_showing_its_password(url: str) -> None:

@@ -145,7 +145,8 @@ def test_doctor_names_the_option_that_weakens_tls() -> None:
 @pytest.mark.parametrize(
     ("url", "words"),
     [
-        ("redis://:hidden@h?sockt_timeout=1", "option sockt_timeout; did you mean socket_timeout?"),
+        ("redis://:hidden@h?sockt_timeout=1", "an unknown option; did you mean socket_timeout?"),
+        ("redis://h?hidden", "an unknown option"),
         ("redis://h?key_prefix=hidden", "option key_prefix"),
         ("redis://h?password=a&hidden=b", "& as %26"),
         ("redis://h?password=hidden&sockt_timeout=1", "did you mean socket_timeout?"),

@@ -212,6 +212,8 @@ async def test_a_folder_that_disappears_is_no_missing_object(tmp_path: Path) -> 
         ("file://records/tier", "has no absolute path. fix: use three slashes"),
         ("file:///", "has no absolute path. fix: use three slashes"),
         ("s3://key:secret@records", "fix: put credentials into the environment"),
+        ("s3://key:top/secret@records", "fix: put credentials into the environment"),
+        ("key:secret@records", "is no bucket. fix: use s3://"),
         ("az://records?sig=secret", "fix: put credentials into the environment"),
     ],
 )

@@ -14,7 +14,7 @@ import time
 import urllib.request
 from collections.abc import Callable
 from concurrent.futures import Future
-from http.client import HTTPException
+from http.client import HTTPException, InvalidURL
 from typing import TYPE_CHECKING, Any
 from urllib.error import HTTPError, URLError
 
@@ -132,6 +132,8 @@ class KeySet:
 
 def explain_error(error: Exception) -> str:
     """Return why the keys cannot be loaded, without the URL."""
+    if isinstance(error, InvalidURL):  # its message repeats the wrong part
+        return "oauth_jwks_url is not a valid URL"
     reason = error.reason if type(error) is URLError else error
     if isinstance(reason, ssl.SSLCertVerificationError):
         return f"{reason.verify_message}; fix: set oauth_tls_ca_file to the CA certificates of the server"
