@@ -3,10 +3,13 @@
     difference({"size": (1, 2)}, {"size": [1, 2]})  ->  "size is of type tuple and would be read as list"
 
 Values are compared with `==`, except where it does not compare exactly the data: classes without `__eq__`, arrays,
-private attributes, fields that are not encoded, and times in an hour that occurs twice (daylight saving time).
+private attributes, fields that are not encoded, and times in an hour that occurs twice (daylight saving time). A form
+of Django or Flask even equals a dict of lists, so an encoder must also ask `has_form_as_lists`.
 """
 
 import dataclasses
+import gc
+import math
 from collections import deque
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
@@ -14,6 +17,11 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
+
+JSON_SCALARS = frozenset({str, int, float, bool, type(None)})
+JSON_TYPES = JSON_SCALARS | {dict, list}
+FORM_METHODS = ("getlist", "getall", "get_list")
+"""What returns all values of a key: in Django, Flask and Starlette; in aiohttp; in httpx."""
 
 
 class Difference(NamedTuple):
@@ -49,6 +57,8 @@ def iter_differences(sent: Any, read: Any, path: str = "", *, defaults: bool = F
             yield Difference(sent, read, _describe_mismatch(sent, read, path))
         return
     if defaults and isinstance(sent, Mapping) and isinstance(read, dict):
+        if type(sent) is not dict and has_repeated_key(sent):
+            yield Difference(sent, read, f"{path or 'it'} has several values for a key, and would be read with one")
         sent = {key: _simplify(item) for key, item in sent.items() if key != "-type" or key in read}
         read = {key: _simplify(item) for key, item in read.items() if key in sent}
     sent_parts = get_parts(sent)
@@ -106,8 +116,8 @@ def get_parts(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _describe_mismatch(sent: Any, read: Any, path: str) -> str:
-    """Return the sentence that says how the part at `path` would be read. Only a float is shown with its value."""
-    sent_as = repr(sent) if isinstance(sent, float) else f"of type {type(sent).__name__}"
+    """Return a sentence that says how the part at `path` would be read. It shows no value but NaN and infinity."""
+    sent_as = repr(sent) if isinstance(sent, float) and not math.isfinite(sent) else f"of type {type(sent).__name__}"
     if read is None:
         read_as = "null"
     elif type(read) is not type(sent):
@@ -115,3 +125,61 @@ def _describe_mismatch(sent: Any, read: Any, path: str) -> str:
     else:
         read_as = "another value"
     return f"{path or 'it'} is {sent_as} and would be read as {read_as}"
+
+
+def list_form_values(mapping: Any, key: Any) -> list[Any] | None:
+    """Return all values of a key in a form, such as `request.POST`. Return None for a mapping that is no form."""
+    for method in FORM_METHODS:
+        if hasattr(type(mapping), method):
+            return list(getattr(mapping, method)(key))
+    return None
+
+
+def is_form(value: Any) -> bool:
+    """Return whether a value is a mapping that can have several values for a key, of which `form[key]` is one."""
+    return any(hasattr(type(value), method) for method in FORM_METHODS) and isinstance(value, Mapping)
+
+
+def has_repeated_key(value: Any) -> bool:
+    """Return whether a value is a form that has several values for some key."""
+    return is_form(value) and any(len(list_form_values(value, key) or ()) > 1 for key in value)
+
+
+def has_form_as_lists(value: Any, plain: bytes) -> bool:
+    """Return whether `plain`, the plain JSON of a value, has a form of Django or Flask with a list for each field.
+
+    Such a form is a dict of lists for serializers and for `==`, although `form[key]` is a single value.
+    """
+    if b'":[' not in plain or _has_only_json_types(value):
+        return False
+    return any(isinstance(part, dict) and is_form(part) for part in iter_objects(value))
+
+
+def _has_only_json_types(value: Any) -> bool:
+    """Return whether all parts of a value have exactly the types of JSON. The value must not contain itself."""
+    level = [value]
+    while level:  # this runs for ordinary jobs, so no Python code runs for each item
+        if not JSON_TYPES.issuperset(map(type, level)):
+            return False
+        level = gc.get_referents(*level)  # the items of all dicts and lists
+    return True
+
+
+def iter_objects(value: Any) -> Iterator[Any]:
+    """Yield a value and its parts, except those whose exact type JSON has."""
+    visited = {}  # it keeps the objects, so that no other one gets the same id
+    waiting = [value]
+    while waiting:
+        part = waiting.pop()
+        if type(part) in JSON_SCALARS or id(part) in visited:
+            continue
+        visited[id(part)] = part
+        children: Any
+        if type(part) is dict:
+            children = part.values()
+        elif type(part) is list:
+            children = part
+        else:
+            yield part
+            children = () if isinstance(part, Enum) else (get_parts(part) or {}).values()
+        waiting += [child for child in children if type(child) not in JSON_SCALARS]

@@ -8,14 +8,14 @@ these into a DeserializationError with topic, partition and offset.
 """
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, get_args, get_origin
 
 import orjson
 from pydantic import BaseModel, TypeAdapter, ValidationError
-from pydantic_core import from_json, to_json
+from pydantic_core import PydanticCustomError, from_json, to_json
 
-from redbroker.base.differences import describe_difference
+from redbroker.base.differences import describe_difference, has_form_as_lists
 from redbroker.base.type_tags import TAGS
 from redbroker.base.types import format_record_position
 from redbroker.base.value_limits import limit_json_decoder
@@ -27,6 +27,10 @@ from redbroker.client.values.windowed_key import WindowedKey, make_windowed_serd
 
 BY_ALIAS_OR_NAME: dict[str, Any] = {"by_alias": True, "by_name": True}
 """Arguments for each validation. Without them, a field with an alias can get its default instead of its value."""
+
+
+class FormError(ValueError):
+    """A value has a form of Django or Flask, and its type does not say whether readers expect lists."""
 
 
 def _check_bytes(value: Any) -> bytes | None:
@@ -55,11 +59,14 @@ BYTES = Serde(_check_bytes, lambda data: data)
 STR = StringSerde(_encode_string, decode_string)
 
 
-def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> Serde:
+def make_verified_serializer(
+    read: Callable[[bytes], Any], *writers: Callable[[Any], bytes], may_have_forms: bool = False
+) -> Serde:
     """Return a serializer that checks, before a value is sent, that consumers would decode an equal value.
 
     Its encoder tries each of `writers` in turn, decodes the bytes with `read`, and returns the first bytes that give an
-    equal value. If none do, it raises ValueError with the problem of the first writer.
+    equal value. If none do, it raises ValueError with the problem of the first writer. Set `may_have_forms` if
+    a form can pass this comparison, because some part of the type accepts any value.
 
     The check matters because a record that cannot be decoded would stop all consumers. It takes a microsecond, and is
     more reliable than an analysis of types.
@@ -75,10 +82,12 @@ def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[A
             try:
                 data = write(value)
                 problem = describe_difference(value, decode(data))
+            except FormError:
+                raise
             except Exception as error:
                 problem = describe_error(error)
             if problem is None:
-                return data
+                return refuse_forms(value, data) if may_have_forms else data
             first_problem = first_problem or problem
         raise ValueError(
             f"consumers would not decode an equal value: {first_problem}."
@@ -91,9 +100,26 @@ def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[A
 
 def _write_json(value: Any) -> bytes:
     try:
+        return orjson.dumps(value, None, orjson.OPT_PASSTHROUGH_SUBCLASS)
+    except TypeError:  # so only rare values are searched for forms
+        return refuse_forms(value, _write_rare_json(value))
+
+
+def _write_rare_json(value: Any) -> bytes:
+    try:
         return orjson.dumps(value)
     except TypeError:  # for example, an integer of more than 64 bits
         return to_json(value)
+
+
+def refuse_forms(value: Any, data: bytes) -> bytes:
+    """Return `data`, the JSON of a value. Raises `FormError` if it has a form as a dict of lists."""
+    if has_form_as_lists(value, data):
+        raise FormError(
+            "a form, such as request.POST, would be read with a list for each key. Fix: send dict(form.items()) for"
+            " single values, or dict(form.lists())"
+        )
+    return data
 
 
 JSON = make_verified_serializer(from_json, _write_json)
@@ -130,7 +156,10 @@ def make_serializer(annotation: Any) -> Serde:
         raise TypeError(f"{annotation!r} is not a type for keys or values: {error}") from None
 
     def read(data: bytes) -> Any:
-        return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)
+        try:
+            return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)
+        except ValidationError as error:
+            raise hide_input(error) from None
 
     def write_with_aliases(value: Any) -> bytes:
         return adapter.serializer.to_json(value, by_alias=True, warnings=False)
@@ -141,11 +170,35 @@ def make_serializer(annotation: Any) -> Serde:
     def write_with_names(value: Any) -> bytes:
         return adapter.serializer.to_json(value, by_alias=False, warnings=False, round_trip=True)
 
-    serializer = make_verified_serializer(read, write_with_aliases, write_without_computed_fields, write_with_names)
+    writers = (write_with_aliases, write_without_computed_fields, write_with_names)
+    serializer = make_verified_serializer(read, *writers, may_have_forms=has_open_type(adapter.core_schema))
     is_model_class = isinstance(annotation, type) and (
         issubclass(annotation, BaseModel) or dataclasses.is_dataclass(annotation)
     )
     return _restrict_to_class(annotation, serializer) if is_model_class else serializer
+
+
+def has_open_type(schema: Any) -> bool:
+    """Return whether some part of a schema may accept values of all types, as in `dict[str, Any]`."""
+    for part in iter_schemas(schema):
+        is_bare_mapping = part["type"] == "dict" and "values_schema" not in part
+        if is_bare_mapping or part["type"] in ("any", "function-plain"):
+            return True
+    return False
+
+
+def iter_schemas(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield a schema and all schemas in it that validate values."""
+    children: Any = ()
+    if isinstance(schema, list | tuple):
+        children = schema
+    elif isinstance(schema, dict) and isinstance(schema.get("type"), str):
+        yield schema
+        children = [schema[key] for key in schema if key not in ("serialization", "metadata", "default")]
+    elif isinstance(schema, dict):  # fields by name
+        children = schema.values()
+    for child in children:
+        yield from iter_schemas(child)
 
 
 def has_structs(annotation: Any) -> bool:
@@ -157,7 +210,9 @@ def _make_msgspec_serializer(annotation: Any) -> Serde:
     """Return a JSON serializer that uses msgspec. For a single Struct class, it accepts only instances of that."""
     import msgspec
 
-    serializer = make_verified_serializer(msgspec.json.Decoder(annotation).decode, msgspec.json.Encoder().encode)
+    read = msgspec.json.Decoder(annotation).decode
+    accepts_any = "AnyType()" in repr(msgspec.inspect.type_info(annotation))
+    serializer = make_verified_serializer(read, msgspec.json.Encoder().encode, may_have_forms=accepts_any)
     is_struct_class = isinstance(annotation, type) and hasattr(annotation, "__struct_fields__")
     return _restrict_to_class(annotation, serializer) if is_struct_class else serializer
 
@@ -171,6 +226,19 @@ def _restrict_to_class(cls: type, serializer: Serde) -> Serde:
         return serializer.encode(value)
 
     return Serde(encode, serializer.decode)
+
+
+def hide_input(error: ValueError) -> ValueError:
+    """Return a copy of pydantic's error whose text, which a log shows, lacks the input. Others stay as they are."""
+    if not isinstance(error, ValidationError):
+        return error
+    problems: list[Any] = []
+    for problem in error.errors():
+        if "url" in problem:
+            problems.append(problem)
+        else:  # a validator has made up its type
+            problems.append({**problem, "type": PydanticCustomError(problem["type"], problem["msg"])})
+    return ValidationError.from_exception_data(error.title, problems, input_type="json", hide_input=True)
 
 
 def describe_error(error: Exception) -> str:

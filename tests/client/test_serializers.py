@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+from collections import OrderedDict
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
@@ -10,6 +11,7 @@ from uuid import UUID
 
 import msgspec
 import pytest
+from django.utils.datastructures import MultiValueDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, Json, SecretStr, computed_field
@@ -310,3 +312,25 @@ def test_a_decoding_error_is_about_the_class_that_the_tag_selects(kind: Any, val
     with pytest.raises(DeserializationError) as error:
         decode_record(record, BYTES, make_serializer(kind))
     assert error.value.message.startswith(reason)
+
+
+@dataclasses.dataclass
+class Submitted:
+    data: dict[str, Any]
+
+
+class SubmittedStruct(msgspec.Struct):
+    data: dict
+
+
+@pytest.mark.parametrize(
+    ("annotation", "wrap"), [(dict, dict), (Submitted, Submitted), (SubmittedStruct, SubmittedStruct)]
+)
+def test_a_form_is_refused_unless_the_type_has_its_lists(annotation: Any, wrap: Any) -> None:
+    form = MultiValueDict({"email": ["ann@example.com"]})
+    encode, decode = make_serializer(annotation)
+    with pytest.raises(ValueError, match=r"Fix: send dict\(form.items\(\)\)"):
+        encode(wrap(data=form))
+    for data in dict(form.items()), OrderedDict(form.lists()):
+        assert decode(encode(wrap(data=data))) == wrap(data=data)
+    assert make_serializer(dict[str, list[str]]).encode(form) == b'{"email":["ann@example.com"]}'

@@ -10,7 +10,7 @@ from redbroker.app.values.own_serializers import build_user_serdes
 from redbroker.app.wiring.schemas import create_topic_schema
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
-from redbroker.client.serializers import make_serializer
+from redbroker.client.serializers import FormError, make_serializer
 from redbroker.client.values.serdes import Serde, encode_json
 from redbroker.client.values.windowed_key import WindowedKey
 
@@ -80,8 +80,8 @@ def as_bytes(value: Any) -> bytes | None:
     value_class: Any = type(value)
     try:
         return cached_serializer(value_class).encode(value)
-    except ValueError:
-        if value_class not in JSON_TYPES:
+    except ValueError as error:
+        if value_class not in JSON_TYPES or isinstance(error, FormError):
             raise
         return encode_json(value, None)  # no type was declared, so dates in a dict may become strings
 

@@ -141,7 +141,7 @@ class EventTypes:
         if member is None:
             if keeps_undecodable and self.members[0] in handled and self._differs_only_in_tag(record):
                 mismatch = (
-                    f"{self._tag_keys[0]}: {name!r} does not fit {format_type(self.members[0])}. If that is another"
+                    f"{self._tag_keys[0]}: its value does not fit {format_type(self.members[0])}. If that is another"
                     " type of event, add a class for it to the topic"
                 )
                 raise _undecodable_error(record, mismatch)

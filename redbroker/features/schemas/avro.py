@@ -41,8 +41,8 @@ class Avro(Schema):
 
     - A record gets the class with its name. Without one, it gets the class that has most of its fields. If two have
       equally many, it cannot be decoded.
-    - A value that fits several records equally well is sent as the first, with a warning. To choose, use a class with
-      the name of the record, or add this name to a dict as "-type".
+    - A value that fits several records equally well is refused. To choose, use a class with the name of the record,
+      or add this name to a dict as "-type".
     - A dict that was read is sent again as the same record. A copy of it needs "-type", and so does a dict from a class
       or from the state or internal topics of streams.
     - A tag selects the record, too: {"kind": "order_paid"} is sent as `OrderPaid`, and so with "type", "event_type" and

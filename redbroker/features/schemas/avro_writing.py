@@ -1,6 +1,5 @@
 """Checks a value against an Avro type, chooses the branches of its unions, and returns what fastavro writes."""
 
-import logging
 import re
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -11,13 +10,9 @@ from numbers import Integral, Real
 from typing import Any
 from uuid import UUID
 
-from redbroker.base.folded_log import Reminders
 from redbroker.features.schemas.avro_reading import decode_default
 from redbroker.features.schemas.avro_types import Type, format_branch_name
 from redbroker.features.schemas.named import Branch, Named, NamedFields, list_tags
-
-log = logging.getLogger(__name__)
-reminders = Reminders(log)
 
 Prepare = Callable[[Any], Any]
 """Checks a value, and returns it in the form that fastavro writes with the schema of `reduce_schema`."""
@@ -232,7 +227,7 @@ def _choose_branch(union: Type, indexes: Iterable[int], label: str, value: Any) 
 
     1. A dict that was decoded from this union (`Branch`) keeps its branch, unless its tags have changed since.
     2. The branch that changes the value least wins. If several do, and they are no records, the first of them wins.
-    3. Between equally good records, the tags decide. Without tags, the first record is used, with a warning.
+    3. Between equally good records, the tags decide. Without tags, this raises ValueError.
     """
     branches = union.children
     if isinstance(value, Branch):
@@ -247,19 +242,10 @@ def _choose_branch(union: Type, indexes: Iterable[int], label: str, value: Any) 
         return first_index
     if list_tags(value) or (isinstance(value, NamedFields) and value.is_tagged):
         return max(best_indexes, key=lambda index: _rate_tags(branches[index], value))
-    record_indexes = [index for index in losses if branches[index].kind == "record"]
-    _warn_of_unclear_record(label, tuple(branches[index].full_name for index in record_indexes))
-    return record_indexes[0]
-
-
-def _warn_of_unclear_record(label: str, names: tuple[str, ...]) -> None:
-    """Warn that the value at `label` fits all records with these names, and is sent as the first."""
-    reminders.warn(
-        "In a value for Avro, %s can be %s, and is sent as %s. Fix: use a class with the name of the record, or add"
-        ' this name to a dict as "-type".',
-        label,
-        " or ".join(names),
-        names[0],
+    names = " or ".join(branches[index].full_name for index in best_indexes)
+    # This is no `MismatchError`, after which an outer union would choose another branch.
+    raise ValueError(
+        f'{label} can be {names}. Fix: use a class with the name of the record, or add this name to a dict as "-type"'
     )
 
 

@@ -11,10 +11,10 @@ from typing import Any
 from uuid import UUID
 
 import pytest
+from django.utils.datastructures import MultiValueDict
 from pydantic import BaseModel, Field
 
 from redbroker import Avro, DeserializationError, RedBroker, SerializationError
-from redbroker.features.schemas.avro_writing import reminders
 from tests.support.schemas import ORDER, Order, avro_bytes, logical, orders_with, record, with_schema
 
 pytestmark = pytest.mark.slow
@@ -115,16 +115,11 @@ async def test_a_decimal_in_a_key_has_the_bytes_of_confluent_kafka() -> None:
         assert value_data[5:] == b"\2\x80"
 
 
-async def test_a_dict_that_fits_several_records_is_the_first_unless_it_names_one(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    reminders.clear()
+async def test_a_dict_that_fits_several_records_must_name_one() -> None:
     async with orders_with(dict, Avro(CHANGES)) as (orders, _):
-        await orders.send({"id": 1})
-        assert orders.encode(None, {"id": 2})[1][5:] == b"\0\4"
-        [warning] = caplog.messages
-        assert "can be house.Opened or house.Closed, and is sent as house.Opened" in warning
-        assert '"-type"' in warning
+        with pytest.raises(SerializationError, match=r'can be house\.Opened or house\.Closed\. Fix: .*"-type"'):
+            await orders.send({"id": 1})
+        assert orders.encode(None, {"id": 2, "-type": "Opened"})[1][5:] == b"\0\4"
         assert orders.encode(None, {"id": 1, "-type": "Closed"})[1][5:] == b"\2\2"
 
 
@@ -195,42 +190,40 @@ async def test_a_tuple_in_a_dict_is_an_array(caplog: pytest.LogCaptureFixture) -
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "read", "why"),
+    ("kind", "value", "corrected", "why"),
     [
-        (MILLIS, NOON.astimezone().replace(tzinfo=None), NOON, "with one'. Avro takes it for the local time of this"),
+        (MILLIS, NOON.replace(tzinfo=None), NOON, "with one. Avro takes it for the local time of this"),
         (MILLIS, int(NOON.timestamp() * 1000), NOON, "is of type int and would be read as datetime"),
         (
             logical("long", "local-timestamp-micros"),
             NOON,
             NOON.replace(tzinfo=None),
-            "without one'. A local timestamp has no",
+            "without one. A local timestamp has no",
         ),
-        (logical("int", "date"), NOON, NOON.date(), "as date'. Fix: send it as date,"),
-        (logical("long", "time-micros"), time(12, tzinfo=UTC), time(12), "another value'. Avro drops the zone"),
+        (logical("int", "date"), NOON, NOON.date(), "as date. Fix: send it as date,"),
+        (logical("long", "time-micros"), time(12, tzinfo=UTC), time(12), "another value. Avro drops the zone"),
         (logical("string", "uuid"), str(UUID(int=1)), UUID(int=1), "would be read as UUID"),
-        ("double", 2**53 + 1, 2**53, "as float'. A float rounds large integers"),
+        ("double", 2**53 + 1, 2**53, "as float. A float rounds large integers"),
         ({"type": "array", "items": "int"}, b"a", [97], "would be read as list"),
+        (
+            {"type": "map", "values": "string"},
+            MultiValueDict({"tag": ["a", "b"]}),
+            MultiValueDict({"tag": ["a"]}),
+            "field has several values for a key",
+        ),
     ],
 )
-async def test_a_value_that_is_read_in_another_form_is_sent_with_one_warning(
-    kind: Any, value: Any, read: Any, why: str, caplog: pytest.LogCaptureFixture
+async def test_a_value_that_would_be_read_in_another_form_is_not_sent(
+    kind: Any, value: Any, corrected: Any, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with orders_with(dict, Avro(record(field=kind))) as (orders, t):
-        await orders.send({"field": value})
-        await orders.send({"field": value})
-        assert await t.sent("orders") == [{"field": read}] * 2
-    [warning] = caplog.messages
-    assert warning.startswith("A value of orders is sent")
-    assert why in warning
-    assert "Protobuf" not in warning
-
-
-async def test_one_change_hides_no_other(caplog: pytest.LogCaptureFixture) -> None:
-    async with orders_with(dict, Avro(record(at=MILLIS, size="float"))) as (orders, _):
-        await orders.send({"at": 5, "size": 2**24 + 1})
-        assert len(caplog.messages) == 2
-        with pytest.raises(SerializationError, match="too large for a float"):
-            await orders.send({"at": 5, "size": 1e300})
+        with pytest.raises(SerializationError, match=why) as refused:
+            await orders.send({"field": value})
+        await orders.send({"field": corrected})
+        expected = corrected.dict() if isinstance(corrected, MultiValueDict) else corrected
+        assert await t.sent("orders") == [{"field": expected}]
+    assert "Protobuf" not in str(refused.value)
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize(
@@ -239,8 +232,8 @@ async def test_one_change_hides_no_other(caplog: pytest.LogCaptureFixture) -> No
         (PRICE, Decimal("1.105"), r"at most 2 digits after the point \(scale\), and 4 in all .* Fix: round"),
         (["string", PRICE], Decimal("100.10"), "at most 2 digits after the point"),
         ("float", Fraction(10**300), "too large for a float"),
-        ({"type": "array", "items": "float"}, deque([1e300]), "too large for a float: field"),
-        ("float", -1e300, "too large for a float: field is -1e"),
+        ({"type": "array", "items": "float"}, deque([1e300]), "field is of type deque and would be read as list"),
+        ("float", -1e300, "field is of type float and .* too large for a float"),
         (["null", "long"], date(2026, 1, 2), "long is expected, and this date does not fit"),
     ],
 )

@@ -1,6 +1,6 @@
 """Protobuf has the bytes and the subjects of confluent-kafka."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from typing import Any
 
@@ -155,33 +155,26 @@ def make_event_schema() -> Protobuf:
     ("value", "why"),
     [
         ({"f1": 1, "f2": "a"}, "f1 is of type int and would be read as null. Fix: set only one field of a oneof"),
+        ({"f1": 0, "f2": "a"}, "f1 is of type int and would be read as null"),
+        ({"f3": PLAIN["at"].replace(tzinfo=None)}, "f3 has no time zone"),
+        ({"f4": {"id": 2**53 + 1}}, "f4.id is of type int and would be read as float"),
+        ({"f5": None}, "f5 is of type NoneType and would be read as float"),
         ({"f5": 1e300}, "too large for a float"),
     ],
 )
-async def test_a_value_that_would_lose_a_part_is_not_sent(value: Any, why: str) -> None:
+async def test_a_value_that_would_change_is_not_sent(value: Any, why: str) -> None:
     async with orders_with(dict, make_event_schema()) as (orders, _):
         with pytest.raises(SerializationError, match=why):
             await orders.send(value)
 
 
-@pytest.mark.parametrize(
-    ("value", "read", "why"),
-    [
-        ({"f1": 0, "f2": "a"}, {"f1": None, "f2": "a"}, "f1 is of type int and would be read as null"),
-        ({"f3": PLAIN["at"].replace(tzinfo=None)}, {"f3": PLAIN["at"]}, "f3 has no time zone"),
-        ({"f4": {"id": 2**53 + 1}}, {"f4": {"id": 2**53}}, "f4.id is of type int and would be read as float"),
-        ({"f5": None}, {"f5": 0}, "f5 is of type NoneType and would be read as float"),
-        ({"f5": 0.1}, {"f5": 0.10000000149011612}, None),
-    ],
-)
-async def test_a_changed_value_is_sent_with_a_warning_unless_it_is_only_rounded(
-    value: Any, read: Any, why: str | None, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_value_that_is_only_rounded_is_sent(caplog: pytest.LogCaptureFixture) -> None:
     async with orders_with(dict, make_event_schema()) as (orders, t):
-        await orders.send(value)
-        [received] = await t.sent("orders")
-    assert {name: received[name] for name in read} == read
-    assert [why in warning for warning in caplog.messages] == ([True] if why else [])
+        await orders.send({"f1": 0, "f2": None, "f3": PLAIN["at"], "f5": 0.1})
+        assert await t.sent("orders") == [
+            {"f1": 0, "f2": None, "f3": PLAIN["at"], "f4": None, "f5": 0.10000000149011612}
+        ]
+    assert not caplog.messages
 
 
 async def test_a_message_that_is_too_deep_for_consumers_is_not_sent() -> None:
@@ -217,18 +210,15 @@ async def test_structs_are_dicts_of_their_fields_unless_they_are_plain(kind: str
 @pytest.mark.parametrize(
     ("kind", "plain"), [("ListValue", [1, {"a": None}]), ("Struct", {"a": [1]}), ("Struct", {"fields": {"a": 1}})]
 )
-async def test_a_plain_struct_is_sent_with_a_warning_that_names_the_option(
-    kind: str, plain: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("cls", [dict, make_dataclass("Event", [("f1", Any)])])
+async def test_a_plain_struct_needs_the_option(kind: str, plain: Any, cls: Any) -> None:
     message = protobuf_cases.class_of(protobuf_cases.file_of([(1, "single", f".google.protobuf.{kind}")]))
-    async with orders_with(dict, Protobuf(message, plain_structs=True)) as (orders, _):
-        await orders.register_schemas()
-        _, data = orders.encode(None, {"f1": plain})
-    async with orders_with(dict, Protobuf(message)) as (orders, _):
-        await orders.send({"f1": plain})
-        assert orders.encode(None, {"f1": plain})[1] == data
-    [warning] = caplog.messages
-    assert "plain_structs=True" in warning
+    async with orders_with(cls, Protobuf(message)) as (orders, _):
+        with pytest.raises(SerializationError, match="plain_structs=True"):
+            await orders.send(cls(f1=plain))
+    async with orders_with(cls, Protobuf(message, plain_structs=True)) as (orders, t):
+        await orders.send(cls(f1=plain))
+        assert await t.sent("orders") == [cls(f1=plain)]
 
 
 async def test_a_plain_value_needs_the_option() -> None:

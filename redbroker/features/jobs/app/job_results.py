@@ -16,7 +16,7 @@ from redbroker.base.callables import resolve_signature
 from redbroker.base.error_text import format_error
 from redbroker.client.serializers import JSON, make_serializer
 from redbroker.client.values.serdes import Serde
-from redbroker.features.jobs.app.values.value_codec import ValueCodec, has_form_as_lists
+from redbroker.features.jobs.app.values.value_codec import ValueCodec
 
 __all__ = [
     "JobError",
@@ -82,8 +82,6 @@ def encode_value(value: Any, result_type: Any) -> tuple[bytes, bytes]:
         plain = None
     if plain is None:
         return TAGGED_PREFIX, get_result_codec(result_type).encode_tagged(value, "result")
-    if has_form_as_lists(value, plain):  # other results need no codec
-        get_result_codec(result_type).warn_of_forms(value, plain)
     return VALUE_PREFIX, plain
 
 

@@ -19,14 +19,14 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema, to_json
 
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
-from redbroker.base.differences import describe_difference
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error
+from redbroker.base.differences import describe_difference, has_form_as_lists
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type, hide_input
 from redbroker.features.jobs.app.job import Job
 from redbroker.features.jobs.app.values.scalar_calls import ScalarCalls
 from redbroker.features.jobs.app.values.tagged_arguments import TaggedArguments
 from redbroker.features.jobs.app.values.tagged_json import RefusedValue
-from redbroker.features.jobs.app.values.value_codec import SERIALIZER_OPTIONS, has_form_as_lists
-from redbroker.features.jobs.app.values.value_schemas import build_plain_schema, has_open_type
+from redbroker.features.jobs.app.values.value_codec import SERIALIZER_OPTIONS
+from redbroker.features.jobs.app.values.value_schemas import build_plain_schema
 
 __all__ = ["Signature", "UnknownCall"]
 
@@ -235,7 +235,8 @@ class Signature:
                 return self._tagged_arguments.decode(problem["input"])
             except ValueError as error:
                 cause = error
-        raise UnknownCall(f"The arguments do not fit {self._name}: {explain_mismatch(cause)}.{self._advice}") from cause
+        message = f"The arguments do not fit {self._name}: {explain_mismatch(cause)}.{self._advice}"
+        raise UnknownCall(message) from hide_input(cause)
 
     def bind(self, arguments: dict[str, Any], job: Job | None) -> tuple[list[Any], dict[str, Any]]:
         """Return the `args` and `kwargs` for a call of the function, with `job` if it has such a parameter.

@@ -9,7 +9,7 @@ from redbroker.client.serializers import JSON, describe_error, make_serializer
 from redbroker.client.values.serdes import Serde
 from redbroker.features.schemas.app.class_names import with_names
 from redbroker.features.schemas.app.plain_values import converter_for, in_state_as_json
-from redbroker.features.schemas.app.round_trip import PLAIN_STRUCTS_FIX, RoundTripCheck
+from redbroker.features.schemas.app.round_trip import PLAIN_STRUCTS_FIX, check_round_trip
 from redbroker.features.schemas.json_schema import JsonSchema
 from redbroker.features.schemas.named import attach_name
 from redbroker.features.schemas.protobuf import Protobuf, is_message
@@ -32,13 +32,13 @@ class Conversions(NamedTuple):
     state_serde: Serde
 
 
-def build_conversions(topic: str, part: str, data_type: Any, schema: Schema) -> Conversions:
+def build_conversions(part: str, data_type: Any, schema: Schema) -> Conversions:
     """Return the conversions for keys or values, as `part` says. Raises TypeError if type and schema do not match."""
     if isinstance(schema, JsonSchema):
         return _build_for_json(data_type, schema)
     if is_message(data_type):
         return _build_for_message_class(part, data_type, schema)
-    return _build_for_plain_values(f"A {part} of {topic}", data_type, schema)
+    return _build_for_plain_values(data_type, schema)
 
 
 def _build_for_json(data_type: Any, schema: JsonSchema) -> Conversions:
@@ -70,11 +70,8 @@ def _build_for_message_class(part: str, message_class: Any, schema: Schema) -> C
     )
 
 
-def _build_for_plain_values(label: str, data_type: Any, schema: Schema) -> Conversions:
-    """Return the conversions for a type that Avro or Protobuf encodes in its plain form: dicts, lists and scalars.
-
-    `label` names a key or value in warnings.
-    """
+def _build_for_plain_values(data_type: Any, schema: Schema) -> Conversions:
+    """Return the conversions for a type that Avro or Protobuf encodes in its plain form: dicts, lists and scalars."""
     converter = converter_for(data_type)
     uses_names = converter.by_name is not None
     convert_by_name = converter.by_name or converter.typed
@@ -98,9 +95,9 @@ def _build_for_plain_values(label: str, data_type: Any, schema: Schema) -> Conve
             return convert_by_name(decoded)
         return converter.typed(decoded)
 
-    round_trip = RoundTripCheck(label, converter.plain, is_protobuf=isinstance(schema, Protobuf))
+    compare = partial(check_round_trip, to_plain=converter.plain, is_protobuf=isinstance(schema, Protobuf))
     return Conversions(
-        write=_make_verifying_writer(schema, to_plain, to_type, round_trip.check, uses_names=uses_names),
+        write=_make_verifying_writer(schema, to_plain, to_type, compare, uses_names=uses_names),
         to_type=to_type,
         uses_names=uses_names,
         state_serde=in_state_as_json(data_type, converter),

@@ -21,6 +21,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
 from redbroker.client.errors import DeliveryError, ProducerRecord, SerializationError
+from redbroker.client.serializers import hide_input
 from redbroker.client.values.serdes import SchemaSerde
 from redbroker.features.schemas.app.plain_values import converter_for
 from redbroker.features.schemas.app.schema_conversions import build_conversions
@@ -71,7 +72,7 @@ class TopicSchema:
         self._schema = schema
         self.definition = schema
         self._subject = schema._subject or f"{topic}-{part}"
-        conversions = build_conversions(topic, part, data_type, schema)
+        conversions = build_conversions(part, data_type, schema)
         self._write = conversions.write
         self._to_type = conversions.to_type
         self._uses_names = conversions.uses_names
@@ -290,11 +291,11 @@ class TopicSchema:
         plain = readers[0](data)
         try:
             return self._to_type(plain)
-        except ValueError:
+        except ValueError as error:
             for read in readers[1:]:
                 with contextlib.suppress(ValueError):
                     return self._to_type(read(data))
-            raise
+            raise hide_input(error) from None
 
     def _encode(self, value: Any) -> bytes | None:
         if value is None:

@@ -11,6 +11,7 @@ from typing import Any, Optional
 
 from pydantic_core import from_json, to_json
 
+from redbroker.client.serializers import hide_input
 from redbroker.features.jobs.app.values.tagged_json import RefusedValue
 from redbroker.features.jobs.app.values.value_codec import ValueCodec, describe_misfit
 
@@ -41,7 +42,6 @@ class TaggedArguments:
             if plain is None:
                 stored["tagged"][name] = from_json(codec.encode_tagged(value, name))
             else:
-                codec.warn_of_forms(value, plain)
                 stored["plain"][name] = from_json(plain)
         return [stored] if stored["tagged"] else stored["plain"]
 
@@ -63,7 +63,7 @@ class TaggedArguments:
             try:
                 arguments[name] = decode(to_json(data))
             except ValueError as error:
-                raise ValueError(describe_misfit(name, error)) from error
+                raise ValueError(describe_misfit(name, error)) from hide_input(error)
         return arguments
 
 

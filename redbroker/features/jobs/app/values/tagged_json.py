@@ -23,7 +23,7 @@ from uuid import UUID
 
 from pydantic import BaseModel
 
-from redbroker.base.differences import get_parts
+from redbroker.base.differences import get_parts, list_form_values
 
 DEPTH_MAX = 60
 """A level can need three levels of JSON, of which a reader accepts 200."""
@@ -68,13 +68,15 @@ COLLECTIONS: dict[str, Any] = {"$tuple": tuple, "$set": set, "$frozenset": froze
 class TagWriter:
     """Converts a value to tagged JSON.
 
-    classes         the enums, dataclasses and models that the reader can create
-    allows_others   whether an instance of another such class is written without its class. Otherwise it is refused
+    classes            the enums, dataclasses and models that the reader can create
+    allows_others      whether an instance of another such class is written without its class. Otherwise it is refused
+    forms_have_lists   whether a form, such as `request.POST`, gets a list for each key, instead of `form[key]`
     """
 
-    def __init__(self, classes: Collection[type], *, allows_others: bool) -> None:
+    def __init__(self, classes: Collection[type], *, allows_others: bool, forms_have_lists: bool = False) -> None:
         self._classes = classes
         self._allows_others = allows_others
+        self._forms_have_lists = forms_have_lists
 
     def write(self, value: Any, path: tuple[Any, ...]) -> Any:
         """Return a value as dicts, lists and scalars of JSON. Raises RefusedValue, which names the part by `path`."""
@@ -127,7 +129,9 @@ class TagWriter:
         pairs = []
         for key in dict.fromkeys(value):  # a form can list a key twice
             item_path = (*path, key)
-            pairs.append([self.write(key, item_path), self.write(get_field(value, key), item_path)])
+            values = list_form_values(value, key) if self._forms_have_lists else None
+            item = value[key] if values is None else values
+            pairs.append([self.write(key, item_path), self.write(item, item_path)])
         by_name = {key: item for key, item in pairs if isinstance(key, str)}
         if len(by_name) == len(pairs) and not is_tagged(by_name):
             return by_name
@@ -180,15 +184,6 @@ def read_tagged(data: Any, factories: Mapping[str, Callable[[Any], Any]]) -> Any
 def is_tagged(data: dict[str, Any]) -> bool:
     """Return whether an object of JSON is a tag with its content."""
     return len(data) == 1 and next(iter(data)).startswith("$")
-
-
-def get_field(mapping: Mapping[Any, Any], key: Any) -> Any:
-    """Return the value of a key. If the mapping is a form that has several values for it, or none, return a list."""
-    for method in "getlist", "getall", "get_list":  # of Django, Flask and Starlette; of aiohttp; of httpx
-        if hasattr(type(mapping), method):
-            values = list(getattr(mapping, method)(key))
-            return values[0] if len(values) == 1 else values
-    return mapping[key]
 
 
 def is_instance_of_loaded(value: Any, module_name: str, class_name: str) -> bool:

@@ -4,18 +4,16 @@ A value is stored as plain JSON if its annotation restores it from that. Otherwi
 refused. The writer finds out which by reading the value back.
 """
 
+import contextlib
 import functools
-import gc
-from collections.abc import Callable, Iterator
-from enum import Enum
+from collections.abc import Callable
 from typing import Annotated, Any
 
 from pydantic import GetPydanticSchema, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
-from redbroker.base.differences import describe_difference, get_parts
-from redbroker.client.config import warn_once
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error
+from redbroker.base.differences import describe_difference, has_form_as_lists, has_repeated_key, is_form, iter_objects
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type
 from redbroker.features.jobs.app.values.tagged_json import (
     RefusedValue,
     TagWriter,
@@ -25,19 +23,12 @@ from redbroker.features.jobs.app.values.tagged_json import (
 from redbroker.features.jobs.app.values.value_schemas import (
     build_plain_schema,
     build_tagged_schema,
-    has_open_type,
     list_classes,
 )
 
 SERIALIZER_OPTIONS = ((True, False), (True, True), (False, True))
 """Pydantic's `by_alias` and `round_trip`. Some models decode to an equal value only with the later combinations."""
-JSON_SCALARS = frozenset({str, int, float, bool, type(None)})
-JSON_TYPES = JSON_SCALARS | {dict, list}
 MISFIT_ADVICE = "Fix: convert the value to the annotated type, or annotate the type that it has."
-FORM_WARNING = (
-    "A form, such as request.POST, in a job's arguments or result arrives with a list for each key. Fix: annotate it"
-    " with dict[str, str] for single values, or with dict[str, list[str]] to keep the lists."
-)
 
 
 class ValueCodec:
@@ -54,7 +45,9 @@ class ValueCodec:
         self._has_open_type = has_open_type(self._tagged.core_schema)
         classes = list_classes(self._tagged.core_schema)
         self._factories = {cls.__name__: functools.partial(create_instance, cls) for cls in classes}
-        self._writer = TagWriter(classes, allows_others=is_annotated and self._has_open_type)
+        allows_others = is_annotated and self._has_open_type
+        self._writer = TagWriter(classes, allows_others=allows_others)
+        self._list_writer = TagWriter(classes, allows_others=allows_others, forms_have_lists=True)
 
     def encode_plain(self, value: Any) -> bytes | None:
         """Return a value as plain JSON, or None if it would not be read as an equal one."""
@@ -64,7 +57,7 @@ class ValueCodec:
                 is_equal = describe_difference(value, self.decode_plain(data)) is None
             except Exception:  # `encode_tagged` says what is wrong
                 is_equal = False
-            if is_equal:
+            if is_equal and not (self._has_open_type and has_form_as_lists(value, data)):
                 return data
         return None
 
@@ -72,23 +65,12 @@ class ValueCodec:
         """Return the value of plain JSON. Raises ValueError if it does not fit the annotation."""
         return self._plain.validator.validate_json(data, **BY_ALIAS_OR_NAME)
 
-    def warn_of_forms(self, value: Any, plain: bytes) -> None:
-        """Warn once if `plain`, the plain JSON of a value, has a form whose lists the annotation does not ask for.
-
-        The lists stay, because existing functions read them.
-        """
-        if not (self._has_open_type and has_form_as_lists(value, plain)):
-            return
-        try:
-            self._write_verified(value, "value")
-        except RefusedValue:  # the annotation asks for the lists, as `dict[str, list]` does
-            return
-        warn_once(FORM_WARNING)
-
     def encode_tagged(self, value: Any, name: str) -> bytes:
         """Return a value as tagged JSON. Raises RefusedValue."""
-        data = self._write_verified(value, name)
-        for part in iter_objects(value):
+        parts = list(iter_objects(value))
+        forms = list(filter(is_form, parts))
+        data = self._write_with_forms(value, name, forms) if forms else self._write_verified(value, name, self._writer)
+        for part in parts:
             if not self._is_annotated and isinstance(part, tuple) and hasattr(part, "_fields"):
                 raise build_unnamed_class_error(part, (f"a value in {name}",))
         return data
@@ -103,9 +85,30 @@ class ValueCodec:
         except Exception as error:  # its message may show the value
             raise ValueError(f"the value cannot be restored ({type(error).__name__})") from error
 
-    def _write_verified(self, value: Any, name: str) -> bytes:
+    def _write_with_forms(self, value: Any, name: str, forms: list[Any]) -> bytes:
+        """Write a value whose forms have `form[key]` for each key, or lists if the annotation asks for these.
+
+        Raises RefusedValue if one of several values of a key would be lost.
+        """
+        try:
+            data = self._write_verified(value, name, self._writer)
+        except RefusedValue:
+            with contextlib.suppress(RefusedValue):
+                return self._write_verified(value, name, self._list_writer)
+            raise
+        if not any(map(has_repeated_key, forms)):
+            return data
+        if not self._has_open_type:
+            with contextlib.suppress(RefusedValue):
+                return self._write_verified(value, name, self._list_writer)
+        raise RefusedValue(
+            f"{name} has a form with several values for a key, and only one would arrive. Fix: annotate the form with"
+            " dict[str, list[str]]."
+        )
+
+    def _write_verified(self, value: Any, name: str, writer: TagWriter) -> bytes:
         """Return a value as tagged JSON. Raises RefusedValue if the annotation would reject or change it."""
-        written = self._writer.write(value, (name,))
+        written = writer.write(value, (name,))
         try:
             data = to_json(written)
             restored = self.decode_tagged(data)
@@ -142,43 +145,3 @@ def describe_misfit(name: str, error: ValueError) -> str:
     has_path = isinstance(error, ValidationError) and error.errors()[0]["loc"]
     separator = "." if has_path else ": "
     return f"{name}{separator}{describe_error(error)}"
-
-
-def has_form_as_lists(value: Any, plain: bytes) -> bool:
-    """Return whether `plain`, the plain JSON of a value, has a form of Django or Flask with a list for each field.
-
-    Such a form is a dict of lists for serializers and for `==`, although `form[key]` is a single value.
-    """
-    if b'":[' not in plain or has_only_json_types(value):
-        return False
-    return any(isinstance(part, dict) and hasattr(type(part), "getlist") for part in iter_objects(value))
-
-
-def has_only_json_types(value: Any) -> bool:
-    """Return whether all parts of a value have exactly the types of JSON. The value must not contain itself."""
-    level = [value]
-    while level:  # this runs for ordinary jobs, so no Python code runs for each item
-        if not JSON_TYPES.issuperset(map(type, level)):
-            return False
-        level = gc.get_referents(*level)  # the items of all dicts and lists
-    return True
-
-
-def iter_objects(value: Any) -> Iterator[Any]:
-    """Yield a value and its parts, except those whose exact type JSON has."""
-    visited = {}  # it keeps the objects, so that no other one gets the same id
-    waiting = [value]
-    while waiting:
-        part = waiting.pop()
-        if type(part) in JSON_SCALARS or id(part) in visited:
-            continue
-        visited[id(part)] = part
-        children: Any
-        if type(part) is dict:
-            children = part.values()
-        elif type(part) is list:
-            children = part
-        else:
-            yield part
-            children = () if isinstance(part, Enum) else (get_parts(part) or {}).values()
-        waiting += [child for child in children if type(child) not in JSON_SCALARS]

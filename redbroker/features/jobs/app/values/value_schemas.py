@@ -1,12 +1,12 @@
 """Builds and inspects pydantic's schemas for the arguments and results of jobs."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Annotated, Any
 
 from pydantic import PlainSerializer, PlainValidator
 from pydantic_core import core_schema
 
-from redbroker.client.serializers import has_structs
+from redbroker.client.serializers import has_structs, iter_schemas
 
 CONTAINERS = ("nullable", "union", "list", "tuple", "set", "frozenset", "dict")
 
@@ -64,15 +64,6 @@ def accept_whole_type(schema: Any) -> Any:
     )
 
 
-def has_open_type(schema: Any) -> bool:
-    """Return whether some part of a schema may accept values of all types, as in `dict[str, Any]`."""
-    for part in iter_schemas(schema):
-        is_bare_mapping = part["type"] == "dict" and "values_schema" not in part
-        if is_bare_mapping or part["type"] in ("any", "function-plain"):
-            return True
-    return False
-
-
 def list_classes(schema: Any) -> list[type]:
     """Return the enums, dataclasses and models that a schema names."""
     classes = []
@@ -82,17 +73,3 @@ def list_classes(schema: Any) -> list[type]:
         elif part["type"] == "literal":
             classes += map(type, part["expected"])
     return classes
-
-
-def iter_schemas(schema: Any) -> Iterator[dict[str, Any]]:
-    """Yield a schema and all schemas in it that validate values."""
-    children: Any = ()
-    if isinstance(schema, list | tuple):
-        children = schema
-    elif isinstance(schema, dict) and isinstance(schema.get("type"), str):
-        yield schema
-        children = [schema[key] for key in schema if key not in ("serialization", "metadata", "default")]
-    elif isinstance(schema, dict):  # fields by name
-        children = schema.values()
-    for child in children:
-        yield from iter_schemas(child)

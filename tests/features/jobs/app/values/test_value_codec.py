@@ -27,7 +27,6 @@ from pydantic import BaseModel, Field, HttpUrl, RootModel, SecretStr
 from starlette.datastructures import QueryParams
 
 from redbroker import JobError, RedBroker
-from redbroker.client.config import warn_once
 from redbroker.features.jobs.app.job_results import decode_result, encode_result
 from redbroker.features.jobs.app.signature import Signature, UnknownCall
 from tests.support.drawn_values import ANNOTATED_VALUES, ANYTHING, Bag, Box, Size, is_same
@@ -154,8 +153,9 @@ def test_a_value_keeps_its_types(carry: Any, annotation: Any, value: Any) -> Non
         (dict, defaultdict(list, ROW), ROW),
         (Mapping[str, Any], MappingProxyType(ROW), ROW),
         (dict, QueryParams("a=1"), {"a": "1"}),
-        (dict, QueryParams("a=1&a=2&b=3"), {"a": ["1", "2"], "b": "3"}),
-        (list, [ID, REPEATED], [ID, {"tag": ["a", "b"]}]),
+        (dict[str, list[str]], QueryParams("a=1&a=2&b=3"), {"a": ["1", "2"], "b": ["3"]}),
+        (dict[str, str | list[str]], QueryParams("a=1&a=2"), {"a": ["1", "2"]}),
+        (list, [ID, FORM], [ID, FORM.dict()]),
         (bytes, memoryview(b"\xff"), b"\xff"),
         (int, np.int64(7), 7),
         (Sequence[int], range(2), [0, 1]),
@@ -163,8 +163,8 @@ def test_a_value_keeps_its_types(carry: Any, annotation: Any, value: Any) -> Non
         (list[Any], [Size.SMALL, Box(ID), Pair(1, 2)], ["s", {"content": ID}, (1, 2)]),
         (list, [Hook(url="https://example.com/", data={}, token="x")], [{"url": "https://example.com/", "data": {}}]),
         (dict[str, str], FORM, FORM.dict()),
-        *[(cls, FORM, dict(FORM.lists())) for cls in (dict, dict[str, Any], Mapping, dict | None)],
-        (list[Box], [Box({"form": FORM})], [Box({"form": dict(FORM.lists())})]),
+        *[(cls, FORM, FORM.dict()) for cls in (Any, dict, dict[str, Any], Mapping, dict | None)],
+        (list[Box], [Box({"form": FORM})], [Box({"form": FORM.dict()})]),
         *[(cls, REPEATED, {"tag": ["a", "b"]}) for cls in (dict[str, list[str]], dict[str, list])],
     ],
     ids=lambda value: type(value).__name__,
@@ -234,9 +234,9 @@ def test_other_refusals(carry: Any) -> None:
     assert carry(dict, ReturnDict(ROW, serializer=None)) == ROW
 
 
-@pytest.mark.parametrize("annotation", [Any, dict, dict[str, Any], dict[str, list[str]]])
 @pytest.mark.parametrize("tags", [["a"], ["a", "b"]])
-def test_a_form_is_stored_as_plain_json(annotation: Any, tags: list[str]) -> None:
+def test_a_form_whose_annotation_has_lists_is_stored_as_plain_json(tags: list[str]) -> None:
+    annotation = dict[str, list[str]]
     form = MultiValueDict({"name": ["ann"], "tag": tags})
     expected = dict(form.lists())
     assert json.loads(make_signature(annotation).encode((form,), {}))["arguments"] == {"value": expected}
@@ -244,13 +244,12 @@ def test_a_form_is_stored_as_plain_json(annotation: Any, tags: list[str]) -> Non
 
 
 @both_ways
-@pytest.mark.parametrize("annotation", [dict, dict[str, str], dict[str, list[str]]])
-def test_only_lists_that_no_annotation_asks_for_are_logged(
-    carry: Any, annotation: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_once.cache_clear()
-    carry(annotation, FORM)
-    assert ("a list for each key" in caplog.text) == (annotation is dict)
+@pytest.mark.parametrize("annotation", [Any, dict, dict[str, str]])
+@pytest.mark.parametrize("form", [REPEATED, QueryParams("tag=a&tag=b")], ids=["Django", "Starlette"])
+def test_a_form_does_not_lose_one_of_several_values(carry: Any, annotation: Any, form: Any) -> None:
+    with pytest.raises((TypeError, JobError), match=r"Fix: annotate the form with dict\[str, list\[str\]\]"):
+        carry(annotation, form)
+    assert carry(dict[str, list[str]], form) == {"tag": ["a", "b"]}
 
 
 def test_tagged_arguments_are_stored_in_a_list() -> None:
