@@ -43,7 +43,7 @@ class Undecodable(NamedTuple):
     """A record that the app cannot decode. A delayed job or event has a negative offset."""
 
     record: ConsumerRecord
-    error: str
+    error: Exception
 
 
 @dataclass
@@ -94,18 +94,10 @@ class Backlog:
         try:
             event_type = self.decoder(record)
         except Exception as error:
-            self.undecodable.append(Undecodable(record, describe_failure(record, error)))
+            self.undecodable.append(Undecodable(record, error))
             return
         if len(self.samples) < SAMPLES_MAX:
             self.samples.setdefault((event_type, frozenset(parse_object(record))), record)
-
-
-def describe_failure(record: ConsumerRecord, error: Exception) -> str:
-    """Return why a record fails, without its position, so that the text is equal for records with the same cause."""
-    position = format_record_position(record.topic, record.partition, record.offset)
-    message = error.message if isinstance(error, KafkaError) else str(error)
-    message = message.replace(position, "the record") or type(error).__name__
-    return message.removesuffix(" The value of the record cannot be decoded.").rstrip(".")
 
 
 def parse_object(record: ConsumerRecord) -> dict[str, Any]:

@@ -1,6 +1,5 @@
 """Gives the records that wait for a group or a queue their verdict. There is no I/O here."""
 
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -11,21 +10,20 @@ from redbroker.app.checking.findings import select_matching
 from redbroker.app.checking.parties import get_shape
 from redbroker.app.checking.results import Result, name_reader
 from redbroker.app.shapes.compare import Finding, decide_verdict
-from redbroker.base.logs import to_string_or_base64
 from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
     from redbroker.app.checking.backlog import Backlog
+    from redbroker.app.checking.disclosure import Disclosure
     from redbroker.app.checking.parties import Party, TopicParties
     from redbroker.app.shapes.shape import Node, Shape
     from redbroker.client.types import ConsumerRecord
 
 SHOWN_FAILURES_MAX = 3
-EXAMPLE_BYTES_MAX = 2_000
 ORDER = "Accept their form, too, or deploy when they are handled."
 
 
-def judge_backlog(backlog: Backlog, parties: TopicParties | None) -> Result:
+def judge_backlog(backlog: Backlog, parties: TopicParties | None, disclosure: Disclosure) -> Result:
     """Return the result for a backlog. `parties` is None if the cluster has no declarations.
 
     It breaks if a record cannot be decoded, or loses a field. Otherwise it is unknown if some records were not read. A
@@ -33,17 +31,18 @@ def judge_backlog(backlog: Backlog, parties: TopicParties | None) -> Result:
     """
     first_records: dict[str, ConsumerRecord] = {}
     for record, error in backlog.undecodable:
-        first_records.setdefault(error, record)
+        first_records.setdefault(disclosure.describe_failure(record, error), record)
     findings = []
-    for error, record in list(first_records.items())[:SHOWN_FAILURES_MAX]:
-        findings.append(Finding(backlog.name_record(record), "rejected", f"fails: {error}", read_example(record)))
+    for reason, record in list(first_records.items())[:SHOWN_FAILURES_MAX]:
+        example = disclosure.read_example(record)
+        findings.append(Finding(backlog.name_record(record), "rejected", f"fails: {reason}", example))
     old_readers = []
     new_readers = []
     if parties is not None:
         old_readers = [party for party in parties.readers if party.is_own and party.group == backlog.group]
         new_readers = [party for party in parties.new_readers if party.group == backlog.group]
     if not backlog.is_queue:
-        findings += _find_lost_fields(backlog, old_readers, new_readers)
+        findings += _find_lost_fields(backlog, old_readers, new_readers, disclosure)
     findings += [Finding("Some records", "unknown", f"cannot be read: {problem}") for problem in backlog.problems]
     if backlog.is_cut or (backlog.has_more_delayed and not backlog.is_queue):
         findings.append(Finding("Further records", "unknown", "wait. Raise --records to decode them"))
@@ -66,7 +65,9 @@ def judge_backlog(backlog: Backlog, parties: TopicParties | None) -> Result:
     return replace(result, order=ORDER, steps=advise_rename(old_readers, new_readers[0]) if new_readers else ())
 
 
-def _find_lost_fields(backlog: Backlog, old_readers: Sequence[Party], new_readers: Sequence[Party]) -> list[Finding]:
+def _find_lost_fields(
+    backlog: Backlog, old_readers: Sequence[Party], new_readers: Sequence[Party], disclosure: Disclosure
+) -> list[Finding]:
     """Return the fields that take a default, though the deployed version may find their value in a waiting record.
 
     `old_readers` are the deployed versions of the group, and `new_readers` the one that is checked. Such a record
@@ -82,7 +83,7 @@ def _find_lost_fields(backlog: Backlog, old_readers: Sequence[Party], new_reader
                 for name, explanation in _explain_defaults(node, old_classes, value):
                     sentence = f"takes its default, because {backlog.name_record(record, article='a')} {explanation}"
                     path = f"{node.name}.{name}"
-                    findings.setdefault(path, Finding(path, "takes_default", sentence, read_example(record)))
+                    findings.setdefault(path, Finding(path, "takes_default", sentence, disclosure.read_example(record)))
     return list(findings.values())
 
 
@@ -116,12 +117,3 @@ def _select_classes(shape: Shape, value: dict[str, Any]) -> list[Node]:
         if all(value[key] in values for key, values in constants.items() if values and key in value):
             classes.append(node)
     return classes
-
-
-def read_example(record: ConsumerRecord) -> Any:
-    """Return the value of a record as JSON, or else its beginning as a string."""
-    beginning = bytes(record.value or b"")[:EXAMPLE_BYTES_MAX]
-    try:
-        return json.loads(beginning, parse_constant=str)
-    except ValueError, RecursionError:
-        return to_string_or_base64(beginning)

@@ -6,6 +6,7 @@ from redbroker.admin.client import make_cluster
 from redbroker.admin.reports import catalog
 from redbroker.app.checking.backlog import Backlog, decode_group_backlog, decode_stream_backlog
 from redbroker.app.checking.backlog_verdict import judge_backlog
+from redbroker.app.checking.disclosure import Disclosure
 from redbroker.app.checking.idle_senders import check_idle_senders
 from redbroker.app.checking.pairs import check_pairs
 from redbroker.app.checking.parties import TopicParties, find_parties
@@ -31,12 +32,16 @@ ON_APACHE_KAFKA = "Apache Kafka does not store the types of services"
 HIDDEN_GROUPS = "this login may describe only some groups, so others may read the topic, too"
 
 
-async def check_app(declared: Declarations, service: str, settings: Settings, records_max: int) -> list[Result]:
+async def check_app(
+    declared: Declarations, service: str, settings: Settings, records_max: int, *, shows_values: bool = False
+) -> list[Result]:
     """Return the results for all topics and queues of an app. Raises KafkaError if the cluster cannot be asked.
 
     It compares the app's types with those that deployed services have stored. It also decodes the records that wait,
     and the newest ones that match no stored type. A topic without another known user gets a result that says so.
+    Results contain nothing of a record but its position, unless `shows_values` is set.
     """
+    disclosure = Disclosure(iterate_declarations(declared), shows_values=shows_values)
     connection = Connection(settings, client_id=declared.config.client_id)
     connection.api = "command"  # so it does not publish its settings, as the process of a service does
     connection.logs_risks = False
@@ -47,8 +52,8 @@ async def check_app(declared: Declarations, service: str, settings: Settings, re
         results, parties_by_topic = await _compare_types(cluster, declared, service)
         for backlog in await _decode_backlogs(cluster, declared, records_max):
             parties = parties_by_topic.get(backlog.topic)
-            results.append(judge_backlog(backlog, parties))
-            if parties is not None and (sample_result := judge_sample(backlog, parties)):
+            results.append(judge_backlog(backlog, parties, disclosure))
+            if parties is not None and (sample_result := judge_sample(backlog, parties, disclosure)):
                 results.append(sample_result)
     paired_topics = {result.topic for result in results if result.role != "backlog"}
     for topic in parties_by_topic.keys() - paired_topics:

@@ -4,8 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from redbroker.app.checking.backlog import describe_failure
-from redbroker.app.checking.backlog_verdict import SHOWN_FAILURES_MAX, read_example
+from redbroker.app.checking.backlog_verdict import SHOWN_FAILURES_MAX
 from redbroker.app.checking.deploy_order import advise_rename
 from redbroker.app.checking.pairs import VERBS
 from redbroker.app.checking.parties import get_shape, is_explained
@@ -15,13 +14,14 @@ from redbroker.app.shapes.compare import Finding, decide_verdict
 
 if TYPE_CHECKING:
     from redbroker.app.checking.backlog import Backlog
+    from redbroker.app.checking.disclosure import Disclosure
     from redbroker.app.checking.parties import Party, TopicParties
 
 ORDER = "Accept this form, too, until its sender has sent the new one."
 MAYBE_GONE = "That is safe if nothing sends this form any more, as when it is from an earlier version"
 
 
-def judge_sample(backlog: Backlog, parties: TopicParties) -> Result | None:
+def judge_sample(backlog: Backlog, parties: TopicParties, disclosure: Disclosure) -> Result | None:
     """Return whether the reader of a backlog can read the newest records that match no stored type of a sender.
 
     Such records are from senders that store no types, such as scripts. None if nothing points to such a sender.
@@ -37,7 +37,7 @@ def judge_sample(backlog: Backlog, parties: TopicParties) -> Result | None:
     if unexplained and reasons:
         findings = [Finding("The reader", "unknown", f"cannot be compared: {reasons[0]}")]
     elif unexplained:
-        findings = _check_records(unexplained, backlog, reader, parties)
+        findings = _check_records(unexplained, backlog, reader, parties, disclosure)
     # No sender is known, and the records that would show one are deleted or were not read.
     elif sample.gap and not sample.records and not parties.senders:
         subject = "what a sender without stored types sends"
@@ -72,7 +72,7 @@ def _select_unexplained(parties: TopicParties, reader: Party) -> list[tuple[str,
 
 
 def _check_records(
-    records: Sequence[tuple[str, Sent]], backlog: Backlog, reader: Party, parties: TopicParties
+    records: Sequence[tuple[str, Sent]], backlog: Backlog, reader: Party, parties: TopicParties, disclosure: Disclosure
 ) -> list[Finding]:
     """Return the findings for records that match no stored type. `records` has them with their tags, newest first.
 
@@ -88,7 +88,7 @@ def _check_records(
     for tag, sent in records:
         keys = _list_keys(sent, reader)
         is_current = newest_keys.setdefault(tag, keys) == keys and any(map(sent.is_of, reader.types))
-        for finding in _check_record(sent, backlog, reader, old_readers):
+        for finding in _check_record(sent, backlog, reader, old_readers, disclosure):
             # Records that fail with the same error, or that lose the same field, are reported once.
             cause = finding.sentence if finding.kind == "rejected" else finding.path
             if not is_current or any(map(sent.is_of, running_types)):
@@ -102,13 +102,15 @@ def _list_keys(sent: Sent, reader: Party) -> set[str]:
     return {key for content in contents if isinstance(content, dict) for key in content}
 
 
-def _check_record(sent: Sent, backlog: Backlog, reader: Party, old_readers: Sequence[Party]) -> Iterator[Finding]:
+def _check_record(
+    sent: Sent, backlog: Backlog, reader: Party, old_readers: Sequence[Party], disclosure: Disclosure
+) -> Iterator[Finding]:
     """Yield a finding if a record fails, or if a new field takes its default while a sent one is no longer read."""
     try:
         backlog.decoder(sent.record)
     except Exception as error:
-        sentence = f"fails: {describe_failure(sent.record, error)}"
-        yield Finding(backlog.name_record(sent.record), "rejected", sentence, read_example(sent.record))
+        sentence = f"fails: {disclosure.describe_failure(sent.record, error)}"
+        yield Finding(backlog.name_record(sent.record), "rejected", sentence, disclosure.read_example(sent.record))
         return
     old_fields = _match_paths(sent, old_readers)
     new_fields = _match_paths(sent, [reader])
@@ -118,7 +120,7 @@ def _check_record(sent: Sent, backlog: Backlog, reader: Party, old_readers: Sequ
         if dropped_paths and not is_present and old_fields.get(path) is not False:
             name = next(read.name for read in reader.types if sent.is_of(read))
             sentence = f"is not sent and takes its default, while {min(dropped_paths)} is no longer read"
-            yield Finding(f"{name}.{path}", "takes_default", sentence, read_example(sent.record))
+            yield Finding(f"{name}.{path}", "takes_default", sentence, disclosure.read_example(sent.record))
 
 
 def _match_paths(sent: Sent, readers: Sequence[Party]) -> dict[str, bool]:

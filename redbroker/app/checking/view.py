@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
+from redbroker.app.checking.disclosure import NOT_SHOWN
 from redbroker.app.shapes.compare import decide_verdict
 from redbroker.base.logs import escape_controls
 
@@ -44,6 +45,8 @@ def format_json(results: Sequence[Result], service: str, storage: str) -> str:
     for row in rows:
         for finding_row in row["findings"]:
             finding_row["kind"] = JSON_KINDS.get(finding_row["kind"], finding_row["kind"])
+            if finding_row["example"] is NOT_SHOWN:
+                finding_row["example"] = None
     document = {"verdict": verdict, "service": service, "storage": storage, "results": rows}
     return json.dumps(json.loads(json.dumps(document), parse_constant=str))  # JSON has no NaN
 
@@ -57,7 +60,9 @@ def _format_result(result: Result) -> list[str]:
     if result.order:
         details[-1] += f" {result.order}"
     details += [f"{number}. {step}" for number, step in enumerate(result.steps, start=1)]
-    if result.verdict == "breaks":
+    if result.verdict == "breaks" and findings[-1].example is NOT_SHOWN:
+        details.append("To see the record and its whole error, add --show-values.")
+    elif result.verdict == "breaks":
         example = json.dumps(findings[-1].example, ensure_ascii=False)
         if len(example) > EXAMPLE_CHARACTERS_MAX:
             example = example[:EXAMPLE_CHARACTERS_MAX] + "…"

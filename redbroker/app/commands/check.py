@@ -14,11 +14,14 @@ ARGUMENTS = (
     TARGET,
     Argument("--strict", None, "Also exit with 3 if a result is unknown.", bool),
     Argument("--records", "N", f"Decode up to N waiting records of each group and queue. Default: {RECORDS}.", int),
+    Argument("--show-values", None, "Show the stored records that break, and their whole errors.", bool),
     Argument("--format", "FORMAT", "text or json."),
 )
 
 
-def command(target: str, strict: bool = False, records: int | None = None, format: str | None = None) -> int:
+def command(
+    target: str, strict: bool = False, records: int | None = None, show_values: bool = False, format: str | None = None
+) -> int:
     """Check whether a deploy of your app would break a reader of its topics and queues. It changes nothing.
 
     It connects as the app does, and compares its types with those of the other services, and with the records that its
@@ -40,7 +43,8 @@ def command(target: str, strict: bool = False, records: int | None = None, forma
         service = host.instance.service_name
         settings = host.connection.settings
         try:
-            results = asyncio.run(check_app(host.declared, service, settings, records or RECORDS))
+            check = check_app(host.declared, service, settings, records or RECORDS, shows_values=show_values)
+            results = asyncio.run(check)
         except KafkaError as error:
             report_error(str(error))
             return 1

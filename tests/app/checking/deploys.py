@@ -10,6 +10,7 @@ from pydantic import AfterValidator, TypeAdapter, create_model
 from redbroker import RedBroker
 from redbroker.admin.reports.declarations import KAFKA_CLIENT, NEVER_DECLARED_CODE
 from redbroker.app.checking.backlog import Backlog
+from redbroker.app.checking.disclosure import Disclosure
 from redbroker.app.checking.idle_senders import check_idle_senders
 from redbroker.app.checking.pairs import check_pairs
 from redbroker.app.checking.parties import TopicParties, find_parties
@@ -102,7 +103,7 @@ def check_deploys() -> Iterator[tuple[object, list[Result]]]:
 
 def check_sample(event: Any, parties: TopicParties) -> list[Result]:
     backlog = Backlog("orders", "billing", 100, lambda record: TypeAdapter(event).validate_json(record.value))
-    result = judge_sample(backlog, parties)
+    result = judge_sample(backlog, parties, Disclosure([], shows_values=True))
     return [result] if result else []
 
 

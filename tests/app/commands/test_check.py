@@ -373,7 +373,9 @@ def test_retries_are_decoded_but_not_what_is_done_behind_a_waiting_key(services:
         wait_until(lambda: "can read 1 waiting record\n" in services.check(group, only_2).out, WAIT_S)  # noqa: B023
         output = services.require_break(group, write_reader("cents: Literal[1]", group=group))
         assert "cannot read 1 of 1 waiting record" in output
-        assert 'Example: {"cents": 2}' in output
+        assert '{"cents": 2}' not in output and "add --show-values" in output
+    mails = write_reader("cents: Literal[1]", group="mails")
+    assert 'Example: {"cents": 2}' in services.check("mails", mails, "--show-values").out
 
     services.require_break("audit", write_reader("cents: Literal[2]", group="audit"))
     latest = write_reader(AMOUNT, group="audit", options="auto_offset_reset='latest'")
