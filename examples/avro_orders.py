@@ -37,7 +37,7 @@ class Invoice:
     total: str
 
 
-app = RedBroker("redis://localhost:6379")
+app = RedBroker("redis://localhost:6379")  # redis-server --appendonly yes
 orders = app.topic("orders", key=str, value=Order, value_schema=Avro(ORDER))
 invoices = app.topic("invoices", key=str, value=Invoice, value_schema=Avro(INVOICE))
 

@@ -20,7 +20,7 @@ class Order:
     cents: int
 
 
-app = RedBroker("redis://localhost:6379")
+app = RedBroker("redis://localhost:6379")  # redis-server --appendonly yes
 orders = app.topic("orders", key=str, value=Order, partitions=4)
 
 

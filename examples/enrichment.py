@@ -31,7 +31,7 @@ def enrich(order: Order, customer: Customer | None) -> dict[str, Any]:
     return {"customer": order.customer, "cents": order.cents, "country": country, "tier": tier}
 
 
-app = RedBroker("redis://localhost:6379", application_id="enrichment")
+app = RedBroker("redis://localhost:6379", application_id="enrichment")  # redis-server --appendonly yes
 orders = app.stream("orders", value=Order, partitions=4)
 customers = app.table("customers", value=Customer, partitions=4)
 

@@ -1,6 +1,6 @@
-"""Sends a record to Redis, and prints its partition and offset: `python -m examples.hello [STORAGE_URL]`.
+"""Sends a record to Redis, and prints its partition and offset: `python -m examples.hello STORAGE_URL`.
 
-Without a URL, it starts an embedded server. It needs no broker process. Kafka clients can read the record through
+With the URL `embedded:`, it starts a server. It needs no broker process. Kafka clients can read the record through
 `redbroker worker` with the same storage.
 """
 

@@ -1,6 +1,6 @@
 """A web shop's background work as job functions: arguments, progress, cancelling, and hooks.
 
-python -m examples.job_functions [redis://localhost:6379]
+python -m examples.job_functions embedded:./data
 """
 
 import asyncio

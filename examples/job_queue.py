@@ -16,7 +16,7 @@ class Email:
     text: str = ""
 
 
-app = RedBroker("redis://localhost:6379")
+app = RedBroker("redis://localhost:6379")  # redis-server --appendonly yes
 emails = app.queue("emails", value=Email, retry=Retry(attempts=5, backoff_s=10))
 emails.every("0 8 * * MON-FRI", Email("staff", "Good morning"), unique="greeting", tz="Europe/Berlin")
 sent: list[str] = []

@@ -1,5 +1,6 @@
 """A service with probes, metrics, and log lines that name their record.
 
+export REDBROKER_STORAGE_URL=embedded:./data
 REDBROKER_APP_HTTP=127.0.0.1:8080 python -m examples.observed_service
 echo '{"cents": 500}' | redbroker produce orders
 curl 127.0.0.1:8080/readyz 127.0.0.1:8080/metrics

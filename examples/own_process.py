@@ -1,6 +1,6 @@
 """Jobs in processes of their own: they use all cores, and a time limit or a cancellation really ends them.
 
-python -m examples.own_process [redis://localhost:6379]
+python -m examples.own_process embedded:./data
 """
 
 import asyncio

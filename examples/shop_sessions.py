@@ -31,7 +31,7 @@ def merge(one: Visit, other: Visit) -> Visit:
     return {name: one[name] + other[name] for name in one}
 
 
-app = RedBroker("redis://localhost:6379", application_id="shop-sessions")
+app = RedBroker("redis://localhost:6379", application_id="shop-sessions")  # redis-server --appendonly yes
 clicks = app.stream("clicks", value=Click, partitions=4)
 app.topic("visits", key=WindowedKey, value=dict)
 

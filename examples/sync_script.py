@@ -1,4 +1,4 @@
-"""A script without async: `printf 'a\\nb\\n' | python -m examples.sync_script TOPIC [STORAGE_URL]`.
+"""A script without async: `printf 'a\\nb\\n' | python -m examples.sync_script TOPIC STORAGE_URL`.
 
 Each line of standard input becomes a record. `send_nowait` does not wait, and `flush` waits for all records. Each
 future returns the partition and offset of its record, or raises a `DeliveryError`.

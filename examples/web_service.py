@@ -18,7 +18,7 @@ class Click(BaseModel):
     ms: int = 0
 
 
-app = RedBroker("redis://localhost:6379")
+app = RedBroker("redis://localhost:6379")  # redis-server --appendonly yes
 clicks = app.topic("clicks", key=str, value=Click, partitions=4)
 seen: dict[str, int] = {}
 web = FastAPI(lifespan=app.lifespan)

@@ -1,6 +1,6 @@
-"""Counts the words of a text, exactly once: `python -m examples.word_count README.md [STORAGE_URL]`.
+"""Counts the words of a text, exactly once: `python -m examples.word_count README.md STORAGE_URL`.
 
-Without a URL, it starts an embedded server. The counts stay in Redis, so a second run adds to the first.
+With the URL `embedded:`, it starts a server. The counts stay in Redis, so a second run adds to the first.
 """
 
 import asyncio

@@ -8,7 +8,7 @@ from collections import defaultdict
 
 from redbroker import Context, RedBroker
 
-app = RedBroker("redis://localhost:6379")
+app = RedBroker("redis://localhost:6379")  # redis-server --appendonly yes
 jobs = app.topic("jobs", key=str, value=dict, partitions=8)
 balances: defaultdict[str, int] = defaultdict(int)
 

@@ -71,7 +71,7 @@ class RedBroker(StreamSources):
     """One service: you declare its topics, handlers, job queues and streams on this object, and then run it.
 
     `storage` is the URL of Redis, a `kafka://` URL, or a `Connection` to share. Without it, the app uses
-    `REDBROKER_STORAGE_URL`, or else an embedded Redis. All keywords are optional, and most apps need only these:
+    `REDBROKER_STORAGE_URL`. `embedded:./data` needs no Redis. Of the optional keywords, most apps need only these:
 
     - `service_name`: the name of the service in the console. Give each service its own
     - `application_id`: the name of a stream application and its state. An app with streams needs it

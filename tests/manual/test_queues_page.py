@@ -90,7 +90,7 @@ async def run_shell(commands: str, folder: Path, **variables: str) -> str:
 
 
 async def test_the_first_queue(valkey: Server, capsys: pytest.CaptureFixture[str]) -> None:
-    names = await run_blocks(FIRST.replace("app = RedBroker()", f"app = RedBroker({valkey.url!r})"))
+    names = await run_blocks(FIRST.replace("embedded:./data", valkey.url))
     await names["main"]()
     assert capsys.readouterr().out.splitlines() == ["to ann, attempt 1: welcome", "to ben, attempt 1: your report"]
 

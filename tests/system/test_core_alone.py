@@ -55,7 +55,7 @@ def test_the_handler_of_the_readme_runs(core: Path, valkey: Server, scheme: str)
     with WorkerProcess(valkey.url, core) as worker:
         port = worker.wait_ready()
         url = valkey.url if scheme == "redis" else f"kafka://127.0.0.1:{port}"
-        (core / "billing.py").write_text(example.replace("redis://localhost:6379", url) + "app.run()\n")
+        (core / "billing.py").write_text(example.replace("embedded:./data", url) + "app.run()\n")
         producer = Producer({"bootstrap.servers": f"127.0.0.1:{port}"})
         producer.produce("orders", orjson.dumps({"id": 7, "cents": 350}), key="ann")
         producer.produce("invoices", b"creates the topic")
