@@ -275,13 +275,7 @@ class EventBatch:
         owners_before = before.owners or {}
         owners_after = after.owners or {}
         return {
-            "head": {
-                "type": group.type,
-                "phase": group.state,
-                "epoch": str(group.epoch),
-                "protocol_type": group.protocol_type,
-                "deadline": str(group.next_deadline_ms or 0),
-            },
+            "head": build_head(group),
             "static": find_changed_entries(before.static_members, after.static_members),
             "static_gone": find_removed_keys(before.static_members, after.static_members),
             "sessions": sessions_to_write,
@@ -298,6 +292,17 @@ class EventBatch:
             "owners": find_changed_entries(owners_before, owners_after),
             "owners_gone": find_removed_keys(owners_before, owners_after),
         }
+
+
+def build_head(group: Group) -> dict[str, str]:
+    """Return the fields of the hash `head` that describe a group."""
+    return {
+        "type": group.type,
+        "phase": group.state,
+        "epoch": str(group.epoch),
+        "protocol_type": group.protocol_type,
+        "deadline": str(group.next_deadline_ms or 0),
+    }
 
 
 def find_changed_entries(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str]:

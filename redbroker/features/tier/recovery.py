@@ -20,7 +20,9 @@ import orjson
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.audit.changes import Changes, record_without_engine
+from redbroker.engine.groups.event_batch import build_head
 from redbroker.engine.groups.group_list import encode_summary
+from redbroker.engine.groups.group_types import pack
 from redbroker.engine.groups.offsets import parse_partition_field
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys, SecurityKeys
 from redbroker.engine.log.delayed_events import EVENT_ID_PREFIX
@@ -28,6 +30,7 @@ from redbroker.engine.metadata.level import check_level
 from redbroker.engine.metadata.security import Security
 from redbroker.engine.metadata.topic import Topic, unpack_topic
 from redbroker.engine.metadata.workers import CLUSTER_ID
+from redbroker.engine.rules.consumer_group import ConsumerGroup
 from redbroker.engine.rules.done_journal import POINTER_PREFIX, drop_pointer
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError, parse_hash
@@ -55,6 +58,8 @@ AT_ONCE = 50
 ALIVE_MS = 300_000
 """A cluster that still runs replaces its token in the bucket in less time."""
 EXAMPLES_MAX = 3
+MEMBER_CHANGES = ("static", "static_gone", "sessions", "gone", "watch", "unwatch", "expired", "owners", "owners_gone")
+"""The fields of the argument `changes` of swap_group.lua that are empty for a group without members."""
 
 
 @dataclass
@@ -529,6 +534,24 @@ class Recovery:
 
         for chunk in split_into_chunks(groups, AT_ONCE):
             await asyncio.gather(*(restore_group(group, offsets) for group, offsets in chunk))
+        if not dry_run:
+            for owing in split_into_chunks(list(self._snapshot.owed_topics.items()), AT_ONCE):
+                await asyncio.gather(*(self._restore_owed_topics(group, topics) for group, topics in owing))
+
+    async def _restore_owed_topics(self, name: str, topics: Sequence[str]) -> None:
+        """Create a group that owes these topics, unless it has run again. Otherwise retention would delete its work."""
+        group = ConsumerGroup(owed_topics=frozenset(topics))
+        groups_max = max(self._settings.groups_max, len(self._snapshot.groups))
+        list_keys = (self._keys.groups, self._keys.changed_groups)
+        await self._storage.run(
+            script("store_group_summary"), list_keys, (name, encode_summary(group), "unlisted", groups_max)
+        )
+        keys = GroupKeys(self._prefix, name)
+        script_keys = (keys.state, keys.head, keys.sessions, keys.beats, keys.assignment, keys.wake)
+        changes = orjson.dumps({"head": build_head(group), **dict.fromkeys(MEMBER_CHANGES, ())})
+        missing_version = "0"
+        args = (missing_version, RECOVERY, pack(group, {}), 0, 0, changes)  # it wakes nobody, and has no deadline
+        await self._storage.run(script("swap_group"), script_keys, args)
 
     def _clamp_commit(self, partition_name: str, entry: bytes, report: Recovered) -> bytes:
         """Return a stored commit, with its offset moved to the start or end of the restored log if it is outside.

@@ -15,6 +15,7 @@ A snapshot is compressed with gzip. Each line is a JSON object, and its first ke
     {"quotas": {…}}
     {"waste": {"<topic id> <name>": <ms>}}                                   as in rb:{meta}:waste
     {"group": "payments", "offsets": {"orders:0": <as in rb:{g:payments}:offsets>}}
+    {"owing_group": "payments", "topics": ["orders"]}                        see engine/groups/owed_topics.py
 
 Lines with other keys are ignored, so a later version can add some.
 """
@@ -30,6 +31,7 @@ import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
+from redbroker.engine.groups.group_types import get_owed_topics, unpack
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys, SecurityKeys, ShareKeys
 from redbroker.engine.metadata.level import LEVEL
 from redbroker.engine.scripts import script
@@ -85,6 +87,8 @@ class Snapshot:
     """The level of the data, and the first version that has it."""
     groups: dict[str, dict[str, bytes]] = field(default_factory=dict)
     """By group: topic:partition -> the committed offset."""
+    owed_topics: dict[str, list[str]] = field(default_factory=dict)
+    """By group: the topics that its handlers or streams have to handle."""
 
     @classmethod
     def read(cls, data: bytes) -> Snapshot:
@@ -110,6 +114,8 @@ class Snapshot:
             self.logs[line["value"]["id"]] = [SavedLog(*values[:5]) for values in line["logs"]]
         elif kind == "group":
             self.groups[line["group"]] = {name: orjson.dumps(entry) for name, entry in line["offsets"].items()}
+        elif kind == "owing_group":
+            self.owed_topics[line["owing_group"]] = line["topics"]
         elif kind == "waste":
             self.waste = line["waste"]
         elif kind == "needs":
@@ -246,6 +252,11 @@ class Snapshots:
                 commits = sorted(parse_hash(reply).items())
                 offsets = {partition: orjson.Fragment(entry) for partition, entry in commits}
                 yield _encode_line({"group": name, "offsets": offsets})
+            state_keys = [GroupKeys(self._prefix, name).state for name in chunk]
+            states = await asyncio.gather(*(self._storage.call(key, "GET", key) for key in state_keys))
+            for name, state in zip(chunk, states, strict=True):
+                if owed_topics := get_owed_topics(unpack(state)):
+                    yield _encode_line({"owing_group": name, "topics": sorted(owed_topics)})
             await asyncio.sleep(PAUSE_S)
 
     async def _read_logs(self, topic: str, partition_count: int) -> list[SavedLog]:

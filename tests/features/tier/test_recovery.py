@@ -52,6 +52,7 @@ from tests.support.tiered import (
     tiered_engine,
     write_snapshot,
 )
+from tests.support.unread import run_handler, stop_handler
 
 pytestmark = pytest.mark.slow
 
@@ -625,3 +626,18 @@ async def test_workers_from_before_the_loss_do_not_prevent_a_recovery(valkey: An
             await worker.workers.register("127.0.0.1", 9092, settings=[(CLUSTER_ID, "another")])
             with pytest.raises(StorageError, match="1 workers run with a new cluster id, another"):
                 await recovery.prepare()
+
+
+async def test_retention_keeps_what_a_handler_owes_after_a_recovery(valkey: Server, bucket: str) -> None:
+    async with tiered_engine(valkey.url, bucket) as engine:
+        await run_handler(engine, topic="t")
+        await stop_handler(engine, topic="t")
+        await copied_topic(engine, 20, {"remote.storage.enable": "true"})
+        await write_snapshot(engine)
+    valkey.command("FLUSHALL")
+    await again(valkey.url, bucket)
+    async with tiered_engine(valkey.url, bucket) as engine:
+        await engine.janitor.trim()
+        [bounds] = await engine.log.bounds([(engine.topics.all()["t"], 0)])
+        assert (bounds.log_start_offset, bounds.log_end_offset > 0) == (0, True)
+        await run_handler(engine, topic="t")
