@@ -117,10 +117,10 @@ def table(names: Iterable[str]) -> str:
             default = "unset"
         elif name == "acks":
             default = "`all`"
+        elif name == "auto_offset_reset":
+            default = "`earliest`"
         else:
             default = f"`{field.default}`"
-        if name == "auto_offset_reset":
-            default = f"`earliest`; in `Consumer`: {default}"
         rows.append([f"`{name}`", join_names(other_names(name)), default, field.description])
     return docstrings.table(["setting", "other names", "default", "description"], rows)
 

@@ -15,6 +15,7 @@ returned do not count as processed.
 
 import contextlib
 import functools
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -32,7 +33,9 @@ from redbroker.client.consumer.commits import Offsets
 from redbroker.client.consumer.work import Work as AsyncWork
 from redbroker.client.consumer.work import WorkLoop
 from redbroker.client.keywords import ConnectionSettings, ConsumerSettings, ProducerSettings
+from redbroker.client.loop_call import LoopCall
 from redbroker.client.loop_thread import ClientClosed
+from redbroker.client.producer.delivery import UnreadErrors
 from redbroker.client.producer.transactions import Transaction as AsyncTransaction
 from redbroker.client.types import ConsumerRecord, Sent
 
@@ -69,7 +72,8 @@ def from_sync[A, **P, T](method: Callable[Concatenate[A, P], T]) -> Callable[Con
 class Producer(Blocking):
     """Sends records without async. Several threads can share one producer.
 
-    It has the arguments, settings and errors of `redbroker.Producer`. The end of the block delivers all records.
+    It has the arguments, settings and errors of `redbroker.Producer`. The end of the block delivers all records, and
+    raises the error of a failed one that you have not read.
 
         with Producer("redis://localhost:6379", linger_ms=5) as producer:
             sent = producer.send("orders", b"1 x tea", key=b"table-4")
@@ -109,25 +113,85 @@ class Producer(Blocking):
     def send_nowait(self, topic: str, value: Any = None, **fields: Any) -> Future[Sent]:
         """Send one record in the background, with the arguments of `send`, and return a future.
 
-        Its `result()` returns the `Sent`, or raises the error that `send` would raise. The call blocks while 10,000
-        records or `buffer_bytes` are neither stored nor failed. Records that one thread sends to a partition keep their
-        order.
+        Its `result()` returns the `Sent`, or raises the error that `send` would raise. If you do not read that error,
+        `flush` or `close` raises it. The call blocks while 10,000 records or `buffer_bytes` are neither stored nor
+        failed. Records that one thread sends to a partition keep their order.
 
             futures = [producer.send_nowait("orders", line) for line in lines]
             offsets = [future.result().offset for future in futures]
         """
         limit = self._limit
         nbytes = len(value) if isinstance(value, (bytes, str)) else 0
+        client = self._client
+        future = SendFuture()
+
+        def finish(call: LoopCall[Sent]) -> None:
+            limit.release(nbytes)
+            future.finish(call, client._state.unread_errors)
+
         limit.acquire(nbytes)
         try:
-            future = self._require_portal().start_task_soon(
-                functools.partial(self._client.send, topic, value, **fields)
-            )
+            send = functools.partial(client.send, topic, value, **fields)
+            future.start(self._require_portal().create_call(send, finish))
         except BaseException:
             limit.release(nbytes)
             raise
-        future.add_done_callback(lambda _: limit.release(nbytes))
         return future
+
+
+class SendFuture(Future[Sent]):
+    """What `Producer.send_nowait` returns: a future that knows whether its error was read."""
+
+    _call: LoopCall[Sent] | None = None  # while it runs
+    _unread_errors: UnreadErrors | None = None  # where its error counts, until that is read
+
+    def start(self, call: LoopCall[Sent]) -> None:
+        """Start the call that sends the record."""
+        self._call = call
+        call.start()
+
+    def finish(self, call: LoopCall[Sent], unread_errors: UnreadErrors) -> None:
+        """Take the outcome of the call, which has ended. An error counts in `unread_errors` until it is read."""
+        self._call = None
+        if not self.set_running_or_notify_cancel():
+            return
+        try:
+            sent = call.take_result()
+        except BaseException as error:
+            self._error = error
+            self._unread_errors = unread_errors
+            unread_errors.add(self, error, record_count=1)
+            self.set_exception(error)
+        else:
+            self.set_result(sent)
+
+    def cancel(self) -> bool:
+        """End the wait for the record, unless it is done. If the producer has accepted it, it is still stored."""
+        call = self._call
+        is_cancelled = super().cancel()
+        if is_cancelled and call is not None:
+            call.cancel()
+        return is_cancelled
+
+    def result(self, timeout: float | None = None) -> Sent:
+        """Wait for the record, and return its `Sent` or raise its error."""
+        error = self.exception(timeout)
+        if error is not None:
+            raise error
+        return super().result()
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Wait for the record, and return its error; None if it is stored."""
+        error = super().exception(timeout)
+        if error is not None:
+            unread_errors = vars(self).pop("_unread_errors", None)  # in one step, because several threads may read it
+            if unread_errors is not None:
+                unread_errors.remove_one(self, was_last=True)
+        return error
+
+    def make_unread_error(self) -> BaseException:
+        """Return the error, for `flush` or `close`."""
+        return self._error
 
 
 class Transaction:
@@ -202,7 +266,8 @@ class Consumer(Blocking):
     listener runs in the event loop's thread.
 
     Any thread may `close` the consumer. Then the `for` loop ends, other calls raise RuntimeError, and the records that
-    the reading thread got last do not count as processed.
+    the reading thread got last do not count as processed. Neither do they after a `close` in `except`, or in a
+    `finally` that an exception passes.
     """
 
     async_class = AsyncConsumer
@@ -333,6 +398,7 @@ class Consumer(Blocking):
         closing thread has not received these records itself, they may be unprocessed, so an error is passed in any
         case.
         """
+        error = error or sys.exception()  # `close` is called in a `finally` or `except`
         if self._reader_thread_id != threading.get_ident():
             error = error or ClientClosed("The last records are not processed.")
         super()._close(error)

@@ -352,7 +352,7 @@ async def send(producer: AnyProducer, topic: Topic, records: Chunk, deliveries: 
     The delivery of each record is appended to `deliveries`, so that the caller can see what is stored after an error.
     If a partition does not exist, this raises `UsageError` and sends nothing.
     """
-    from redbroker.client.errors import BufferFullError
+    from redbroker.client.errors import BufferFullError, DeliveryError
     from redbroker.wire.records import NO_TIMESTAMP
 
     _check_partitions(topic, records)
@@ -367,6 +367,7 @@ async def send(producer: AnyProducer, topic: Topic, records: Chunk, deliveries: 
             except BufferFullError:
                 await producer.ready()  # waits for room in the buffer
         deliveries.append(delivery)
-    await producer.flush()
+    with suppress(DeliveryError):  # it is that of the record which has failed first, and maybe not the first in order
+        await producer.flush()
     for delivery in deliveries:
         delivery.result()  # raises if the record was not stored

@@ -52,7 +52,10 @@ class Blocking:
         return self
 
     def close(self) -> None:
-        """Close the client; a producer first delivers its records. May be called twice."""
+        """Close the client. May be called twice.
+
+        A producer first delivers its records, and then raises the error of a failed one that you have not read.
+        """
         self._close(error=None)
 
     def _close(self, error: BaseException | None) -> None:

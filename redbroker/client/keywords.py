@@ -212,7 +212,7 @@ class Reading(TypedDict, total=False):
     """Rack of this client. The group stores it with the member."""
     auto_offset_reset: str
     """Where to start without a committed offset, or if its record was deleted: earliest, latest, by_duration:1h or
-    by_duration:PT1H (records of the last hour) or none (an error). Default in an app: earliest."""
+    by_duration:PT1H (records of the last hour) or none (an error). Default: earliest; without a group, latest."""
     prefetch_bytes: int
     """Size of the fetch buffer for all partitions. It may exceed this by one batch."""
     fetch_max_bytes: int
@@ -298,7 +298,7 @@ class MainSettings(TypedDict, total=False):
     topics. Processes with the same name share the work."""
     auto_offset_reset: str
     """Where to start without a committed offset, or if its record was deleted: earliest, latest, by_duration:1h or
-    by_duration:PT1H (records of the last hour) or none (an error). Default in an app: earliest."""
+    by_duration:PT1H (records of the last hour) or none (an error). Default: earliest; without a group, latest."""
     session_timeout_ms: int | Span | None
     """After this time without a heartbeat, the group removes the member and reassigns its partitions. Unset:
     group_consumer_session_timeout_ms."""

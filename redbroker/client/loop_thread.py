@@ -53,10 +53,12 @@ class Portal:
             coroutine.close()
             raise
 
-    def create_call(self, work: Callable[[], Awaitable[Any]]) -> LoopCall[Any]:
-        """Return a call for `run_call`. Raises RuntimeError if the caller runs in the event loop."""
+    def create_call(
+        self, work: Callable[[], Awaitable[Any]], on_done: Callable[[LoopCall[Any]], object] | None = None
+    ) -> LoopCall[Any]:
+        """Return a call that has not started. Raises RuntimeError if the caller runs in the event loop."""
         self._check_other_thread()
-        return LoopCall(self._loop, work)
+        return LoopCall(self._loop, work, on_done)
 
     def _check_other_thread(self) -> None:
         if threading.get_ident() == self._thread_id:

@@ -366,3 +366,38 @@ def test_a_consumer_whose_close_is_interrupted_still_commits(valkey: Server) -> 
 
 def test_these_tests_left_no_client_open() -> None:
     assert not blocking_client.OPEN_CLIENTS
+
+
+@pytest.mark.parametrize("value", [b"for a missing topic", 1.5])
+def test_a_producer_raises_the_errors_that_nobody_has_read(valkey: Server, value: Any) -> None:
+    with Producer(valkey.unix_url, auto_create_topics=False) as producer:
+        with pytest.raises(DeliveryError):
+            producer.send_nowait("missing", value).result(30)
+        producer.send_nowait("missing", value).add_done_callback(lambda future: future.exception())
+        producer.flush()
+        producer.send_nowait("missing", value)
+        with pytest.raises(DeliveryError, match=r"has not read: 1\."):
+            producer.flush()
+    with pytest.raises(DeliveryError), Producer(valkey.unix_url, auto_create_topics=False) as producer:
+        producer.send_nowait("missing", value)
+
+
+def test_a_close_in_finally_commits_the_last_record_unless_an_exception_passes(valkey: Server) -> None:
+    def read_one(*, fails: bool) -> None:
+        consumer = Consumer("orders", storage=valkey.unix_url, group_id="g", group_initial_rebalance_delay_ms=0).open()
+        try:
+            read.append(next(consumer).value)
+            if fails:
+                raise ZeroDivisionError
+        finally:
+            consumer.close()
+
+    read = list[bytes]()
+    with Producer(valkey.unix_url, num_partitions=1) as producer:
+        producer.send("orders", b"tea")
+        producer.send("orders", b"milk")
+    with pytest.raises(ZeroDivisionError):
+        read_one(fails=True)
+    read_one(fails=False)
+    read_one(fails=False)
+    assert read == [b"tea", b"tea", b"milk"]

@@ -171,6 +171,8 @@ async def test_a_failed_send_is_listed_for_a_while_unless_its_caller_gets_the_er
                 await producer.send("orders", b"d")
             problem = await wait_for_problem(connection, "records for orders were not stored")
             assert (problem["kind"], problem["count"]) == ("dropped", 1)
+            with pytest.raises(KafkaError, match="has not read: 1"):
+                await producer.flush()
             valkey.command("DEL", "filler")
             await wait_for_empty_list(connection)
 

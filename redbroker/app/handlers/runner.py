@@ -538,7 +538,7 @@ class SubscriptionRunner(Runner):
 
 def _make_consumer(subscription: Subscription, instance: RunningInstance, app_settings: Mapping[str, Any]) -> Consumer:
     """Return a consumer for the subscription's group that commits nothing by itself."""
-    settings = {"auto_offset_reset": "earliest", **app_settings, **subscription.settings}
+    settings = {**app_settings, **subscription.settings}
     consumer = Consumer(
         storage=instance.connection,
         group_id=subscription.group,

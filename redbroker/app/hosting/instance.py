@@ -599,6 +599,7 @@ class Instance:
         """
         with IMPORT_LOCK:
             from redbroker.app.hosting import restarts  # noqa: F401
+            from redbroker.app.sending import forwarded_ids  # noqa: F401
 
             if self._is_service and not self.under_test:
                 from redbroker.app.hosting import declarer  # noqa: F401
@@ -726,7 +727,7 @@ class Instance:
         left_s = await calls.finish_calls(max(self._declared.list_drain_times_s(), default=DRAIN_S))
         self._may_declare_types = False  # `Declarer.stop` below stores them for the last time
         await self.connection._bookkeeping.finish()  # the report of the start must precede that of the stop
-        await asyncio.gather(self.call_producer.close(left_s), self.producer.close(left_s))
+        await asyncio.gather(self.call_producer._close(left_s), self.producer._close(left_s))  # failures are logged
         await calls.cancel_calls()
         if self._declarer is not None:
             await self._declarer.stop(self._counters.read([]).records)

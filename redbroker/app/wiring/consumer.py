@@ -13,7 +13,7 @@ class Consumer(CoreConsumer):
     A record is finished when you poll again, or leave the block without an error. Automatic commits contain only
     finished records, so a crash may repeat records and never skips one. Everything it can do:
 
-        async with Consumer(storage="redis://localhost:6379", group_id="g", auto_offset_reset="earliest") as consumer:
+        async with Consumer(storage="redis://localhost:6379", group_id="g") as consumer:
             consumer.subscribe(["orders"])  # or pattern="orders-.*", listener=RebalanceListener()
             records = await consumer.getmany(500, timeout_ms=5_000)
             records = await consumer.getchunk(timeout_ms=5_000)  # of one partition
@@ -43,7 +43,8 @@ class Consumer(CoreConsumer):
                     await work.commit()  # needed before `break`
                     break
 
-    - Read in one task, or commit yourself: if one task asks for a record, those that other tasks have count as done.
+    - A new group begins with the oldest stored record. Without a group, it reads only records that are sent later.
+    - With automatic commits, a poll raises RuntimeError while another task waits in one.
     - A topic that is created after the consumer has subscribed is read from its start.
     - A damaged batch, or a value that `value_deserializer` rejects, raises CORRUPT_MESSAGE with its offset at each
       read, unless `undecodable="skip"`. After `close`, waiting tasks get a RuntimeError.

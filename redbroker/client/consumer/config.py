@@ -40,10 +40,10 @@ class ConsumerConfig(ClientConfig):
         None, min_length=1, description="Rack of this client. The group stores it with the member."
     )
     auto_offset_reset: str = Field(
-        "latest",
+        default_factory=lambda settings: "earliest" if settings.get("group_id") else "latest",
         description="Where to start without a committed offset, or if its record was deleted: earliest, latest,"
-        " by_duration:1h or by_duration:PT1H (records of the last hour) or none (an error). Default in an app:"
-        " earliest.",
+        " by_duration:1h or by_duration:PT1H (records of the last hour) or none (an error). Default: earliest;"
+        " without a group, latest.",
     )
     enable_auto_commit: bool = Field(True, description="Commit finished records automatically.")
     auto_commit_interval_ms: int = Field(5_000, ge=10, description="Time between automatic commits.")

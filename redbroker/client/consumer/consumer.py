@@ -5,8 +5,8 @@
             print(record.key, record.value)
 
 A record is finished when the caller polls the next one, or leaves the block without an error. Automatic commits contain
-only finished records, so a crash may repeat records and never skips one. Several tasks may poll. Each record goes to
-one of them, but a poll of any task finishes the records of all. Kafka clients can be members of the same group.
+only finished records, so a crash may repeat records and never skips one. Without automatic commits, several tasks may
+poll, and each record goes to one of them. Kafka clients can be members of the same group.
 """
 
 import asyncio
@@ -49,6 +49,10 @@ if TYPE_CHECKING:
 __all__ = ["Consumer", "RebalanceListener"]
 
 CLOSED = "This consumer is closed. Fix: use it inside `async with`."
+SEVERAL_READERS = (
+    "Several tasks or threads read from this consumer. So an automatic commit could contain a record that one of them"
+    " has not finished. Fix: give each its own consumer, or pass enable_auto_commit=False and commit what is done."
+)
 YIELD_S = 0.002
 """If records are always available, polls let other tasks run at this interval."""
 
@@ -80,6 +84,7 @@ class Consumer:
         )
         self._work_source = WorkSource(self._partitions, self._buffer, self.commits, poll=self.getmany, wake=self._wake)
         self._yielded_s = 0.0  # monotonic time at which a poll last let other tasks run
+        self._waiting_task: asyncio.Task[Any] | None = None  # in a poll; only noted with automatic commits
         self._open_engine: ClientEngine | None = None  # None while the consumer is closed
         self._open_fetcher: Fetcher | None = None
         self.membership: Membership | None = None
@@ -450,6 +455,7 @@ class Consumer:
         Raises errors that retrying cannot solve, such as a record that cannot be decoded or the end of the membership.
         """
         buffer = self._buffer
+        task = self._note_only_reader() if "commit" in self._tasks else None
         try:
             async with asyncio.timeout(timeout_s):
                 if self.membership is not None:
@@ -465,7 +471,20 @@ class Consumer:
                         await fetcher.arrived.wait()
         except TimeoutError:
             return False
+        finally:
+            if self._waiting_task is task:
+                self._waiting_task = None
         return True
+
+    def _note_only_reader(self) -> asyncio.Task[Any] | None:
+        """Note that the current task waits for records, and return it. Raises RuntimeError if another one does, too.
+
+        A poll of one task would finish the records of the other.
+        """
+        if self._waiting_task is not None and not self._waiting_task.cancelling():
+            raise RuntimeError(SEVERAL_READERS)
+        self._waiting_task = asyncio.current_task()
+        return self._waiting_task
 
     async def _let_other_tasks_run(self) -> None:
         """Yield to the event loop, unless a poll has done so within the last `YIELD_S`.

@@ -8,19 +8,23 @@ for each wait.
 """
 
 import asyncio
+import threading
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextvars import Context, copy_context
 from itertools import count, repeat
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.python_internals import FutureMixin
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.types import EncodedHeaders, Sent
 
-__all__ = ["WHOLE_BATCH", "BatchResult", "Delivery"]
+__all__ = ["WHOLE_BATCH", "BatchResult", "Delivery", "UnreadErrors"]
+
+UNREAD_FAILURES_MAX = 16
+"""So many failed batches are kept with their records. Further ones are only counted."""
 
 
 class Delivery(tuple["BatchResult", int], FutureMixin):
@@ -31,8 +35,8 @@ class Delivery(tuple["BatchResult", int], FutureMixin):
 
     It works wherever an `asyncio.Future` does: `gather`, `wait`, `wait_for`, `shield`, callbacks. Several tasks may
     await it; if one of them is cancelled, the others still wait. `cancel` ends the wait of all of them, but the record
-    is still stored, once; `gather` and `wait_for` call it when they end early. A failure for which no caller waits is
-    always logged.
+    is still stored, once; `gather` and `wait_for` call it when they end early. If you do not read its error, the
+    producer's `flush` or `close` raises it.
 
     For `asyncio.wait`, type checkers require `asyncio.ensure_future(delivery)`.
     """
@@ -97,6 +101,8 @@ class Delivery(tuple["BatchResult", int], FutureMixin):
             raise asyncio.CancelledError() if message is None else asyncio.CancelledError(message)
         if not result.done:
             raise asyncio.InvalidStateError("The record is neither stored nor has it failed.")
+        own_result, own_index = result.locate(index)
+        own_result.mark_read(own_index)
         return result.make_error(index)
 
     def _has_failed(self) -> bool:
@@ -170,6 +176,7 @@ class BatchResult:
         "_error",
         "_halves",
         "_source",
+        "_unread",
         "_watchers",
         "_whole",
         "cancelled",
@@ -197,6 +204,7 @@ class BatchResult:
         self._watchers: dict[int, Any] | None = None  # by index: one watcher, or a list of them
         self._halves: Halves | None = None
         self._source: tuple[BatchResult, int] | None = None  # whose outcome a placeholder will copy
+        self._unread: tuple[UnreadErrors, set[int]] | None = None  # who tracks its errors, and their indexes
         self._whole: BatchResult | None = None  # the result of which this one is a half, until this one ends
 
     def make_delivery_factory(self, start: int) -> Callable[[], Delivery]:
@@ -383,6 +391,28 @@ class BatchResult:
 
     # --- reading -------------------------------------------------------------------------------------------------
 
+    def track_errors(self, errors: UnreadErrors, error: KafkaError, record_count: int) -> None:
+        """Let the records of this batch, which fails with `error`, count in `errors` until their errors are read."""
+        self._unread = errors, set(range(record_count))
+        errors.add(self, error, record_count)
+
+    def mark_read(self, index: int) -> None:
+        """Note that a caller has got the error of the record at `index`, if it has one."""
+        if self._unread is None:
+            return
+        errors, indexes = self._unread
+        if index in indexes:
+            indexes.remove(index)
+            errors.remove_one(self, was_last=not indexes)
+
+    def make_unread_error(self) -> BaseException:
+        """Return the error of the first record whose error no caller has read."""
+        assert self._unread is not None
+        _, indexes = self._unread
+        error = self.make_error(min(indexes))
+        assert error is not None
+        return error
+
     def get_sent(self, index: int) -> Sent:
         """Return where a record is stored. Call it only after `complete`."""
         if self._halves is not None:  # the batch was split
@@ -420,3 +450,48 @@ class BatchResult:
             return timestamps_ms[0]
         run = bisect_right(self.run_starts, index) - 1
         return timestamps_ms[run]
+
+
+class Failure(Protocol):
+    """Records that have failed together: a `BatchResult`, or a future of the blocking producer."""
+
+    def make_unread_error(self) -> BaseException: ...
+
+
+class UnreadErrors:
+    """The failed records of a producer whose errors no caller has read, since its last `flush`.
+
+    The threads of a blocking producer read errors while its event loop adds more.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._failures: list[Failure] = []  # the oldest first
+        self._omitted_error: BaseException | None = None  # of the last failure that had no room there
+        self._lock = threading.Lock()
+
+    def add(self, failure: Failure, error: BaseException, record_count: int) -> None:
+        """Count the records of a failure."""
+        with self._lock:
+            self.count += record_count
+            if len(self._failures) < UNREAD_FAILURES_MAX:
+                self._failures.append(failure)
+            else:
+                self._omitted_error = error
+
+    def remove_one(self, failure: Failure, *, was_last: bool) -> None:
+        """Stop counting one record of a failure, because its error is read. `was_last`: all its errors are read now."""
+        with self._lock:
+            self.count -= 1
+            if was_last and failure in self._failures:
+                self._failures.remove(failure)
+
+    def make_error(self) -> BaseException | None:
+        """Return the oldest unread error that is kept, with a note that says how many there are; None if none is."""
+        with self._lock:
+            if not self.count:
+                return None
+            error = self._failures[0].make_unread_error() if self._failures else self._omitted_error
+            assert error is not None
+            error.add_note(f"Sends that have failed, and whose errors the program has not read: {self.count:,}.")
+            return error

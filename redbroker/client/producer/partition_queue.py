@@ -45,7 +45,7 @@ from redbroker.client.clock import Clock
 from redbroker.client.producer.batch import NO_SEQUENCE, SEQUENCE_MASK, Batch
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
-from redbroker.client.producer.delivery import BatchResult, Delivery
+from redbroker.client.producer.delivery import BatchResult, Delivery, UnreadErrors
 from redbroker.client.types import EncodedHeaders
 from redbroker.engine import Engine
 from redbroker.engine.idleness import Idleness
@@ -133,6 +133,7 @@ class ProducerState:
         """Returns by its headers whether a record is safe elsewhere, as in an outbox. Its failure is not logged."""
         self.dropped = Counter[str]()
         """By topic, the failed records for which no caller has waited."""
+        self.unread_errors = UnreadErrors()
         self.troubles = Troubles()
         """A producer replaces it with that of its connection. A failed transaction drops nothing, so it does not."""
         self.gathering: dict[str, Gathering] = {}  # by topic
@@ -756,6 +757,7 @@ class PartitionQueue:
             self._state.report_missing(
                 self.topic.name, self.partition, error, missing_count=missing_count, unwatched_count=unwatched_count
             )
+        batch.result.track_errors(self._state.unread_errors, error, len(batch))
         self._drop(batch, error)
 
     def _count_failed(self, batch: Batch) -> None:

@@ -9,6 +9,7 @@ example if the record is too large. A later error is a `DeliveryError` that carr
 
 import asyncio
 import contextlib
+import logging
 import os
 import socket
 import sys
@@ -30,7 +31,7 @@ from redbroker.client.errors import BufferFullError, DeliveryError, ProducerReco
 from redbroker.client.keywords import ProducerSettings
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
-from redbroker.client.producer.delivery import Delivery
+from redbroker.client.producer.delivery import Delivery, UnreadErrors
 from redbroker.client.producer.partition_queue import ProducerState
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactions import EncodedRecord, Transaction, TransactionalSessions
@@ -42,7 +43,11 @@ from redbroker.engine.reports.service_reports import Flow
 
 __all__ = ["Producer", "ProducerConfig"]
 
+log = logging.getLogger(__name__)
+
 CLOSE_MARGIN_S = 5.0
+STEPS_TO_READ = 4
+"""Iterations of the event loop until a task or callback that waits for a record, also by `gather`, has its error."""
 REFUSAL_CHECK_S = 0.25
 
 
@@ -115,14 +120,29 @@ class Producer:
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self.close()
+        if error is None:
+            await self.close()
+            return
+        await self._close()
+        unread_error = await self._take_unread_error()
+        if unread_error is not None:  # raising it would hide the exception of the block
+            log.error("The producer is closed, and a send has failed: %s", unread_error, exc_info=unread_error)
 
     async def close(self, timeout_s: Duration | None = None) -> None:
         """Reject new records, deliver the accepted ones, and close the connection if it is the producer's own.
 
         A record that is not stored within `timeout_s` fails with REQUEST_TIMED_OUT. The default is
         `delivery_timeout_ms` and 5 s. If `close` is cancelled, all of them fail at once.
+
+        Like `flush`, it then raises the error of a failed record that you have not read. So does the end of the
+        `async with` block, unless that has raised itself.
         """
+        if self._stack is not None:
+            await self._close(timeout_s)
+            await self._raise_unread_error()
+
+    async def _close(self, timeout_s: Duration | None = None) -> None:
+        """Close the producer as `close` does, but raise no error of a record."""
         if timeout_s is None:
             timeout_s = self.config.delivery_timeout_ms / 1000 + CLOSE_MARGIN_S
         timeout_s = parse_wait_s("timeout_s", timeout_s)
@@ -136,7 +156,7 @@ class Producer:
                     await self._sessions.close()
                     await self._wait_for_blocked_sends()
                     self._reject_new_records()
-                    await self.flush()
+                    await self._flush()
         finally:
             self._reject_new_records()
             self._unwatch()
@@ -367,9 +387,15 @@ class Producer:
     async def flush(self, timeout_s: Duration | None = None) -> None:
         """Send all batches now, and wait until every accepted record is stored or has failed.
 
-        It does not raise the errors of records: their deliveries have them, and they are logged. Raises `KafkaError`
-        with REQUEST_TIMED_OUT after `timeout_s`; by default, `delivery_timeout_ms` limits the wait.
+        If records have failed since the last `flush`, it raises the first `DeliveryError` that you have not read, with
+        `await`, `result()` or `exception()`. Each delivery still has its own outcome. Raises `KafkaError` with
+        REQUEST_TIMED_OUT after `timeout_s`; by default, `delivery_timeout_ms` limits the wait.
         """
+        await self._flush(timeout_s)
+        await self._raise_unread_error()
+
+    async def _flush(self, timeout_s: Duration | None = None) -> None:
+        """Wait as `flush` does, but raise no error of a record."""
         timeout_s = None if timeout_s is None else parse_wait_s("timeout_s", timeout_s)
         state = self._state
         with state.flushing():
@@ -402,6 +428,22 @@ class Producer:
         return dict(self._state.sent), dict(self._state.failed)
 
     # --- inside ------------------------------------------------------------------------------------------------
+
+    async def _raise_unread_error(self) -> None:
+        unread_error = await self._take_unread_error()
+        if unread_error is not None:
+            raise unread_error
+
+    async def _take_unread_error(self) -> BaseException | None:
+        """Return the first error of a record that no caller has read, or None. From now on, all count as read."""
+        state = self._state
+        if not state.unread_errors.count:
+            return None
+        for _ in range(STEPS_TO_READ):
+            await asyncio.sleep(0)
+        unread_errors = state.unread_errors
+        state.unread_errors = UnreadErrors()
+        return unread_errors.make_error()
 
     async def _count_in(self, other: Producer) -> None:
         """Let another open producer count and report the records of this one."""

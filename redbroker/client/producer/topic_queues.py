@@ -276,6 +276,8 @@ class KnownTopics:
     def _report_failed(self, name: str, records: list[PendingRecord], error: KafkaError) -> None:
         """Count failed records, and log those for which no caller waits, or their loss would go unseen."""
         self._state.failed[name] += len(records)
+        for pending in records:
+            pending.result.track_errors(self._state.unread_errors, error, record_count=1)
         unwatched = [pending.record for pending in records if not pending.result.is_watched(0)]
         lost_count = sum(not self._state.is_sent_again(tuple(record.headers)) for record in unwatched)
         if lost_count:

@@ -1,6 +1,7 @@
 """The consumer on real servers: polls, seeks, commits, failovers, and closing."""
 
 import asyncio
+import contextlib
 from typing import Any
 
 import pytest
@@ -450,3 +451,36 @@ async def test_a_corrupt_record_does_not_finish_the_polled_ones_before_it(connec
             raise RuntimeError("mine")
     async with reader(connection, "orders", **settings) as consumer:
         assert (await anext(consumer)).offset == 300
+
+
+@pytest.mark.parametrize(
+    ("settings", "first_offset"),
+    [({"group_id": "g"}, 0), ({}, 2), ({"group_id": "g", "auto_offset_reset": "latest"}, 2)],
+)
+async def test_a_new_group_begins_with_the_oldest_record(
+    connection: Connection, settings: dict[str, Any], first_offset: int
+) -> None:
+    await orders(connection, b"a", b"b")
+    async with Consumer("orders", storage=connection, **settings) as consumer:
+        await until(consumer.assignment)
+        assert await consumer.position(FIRST) == first_offset
+
+
+async def test_a_group_whose_position_is_not_in_the_log_continues_with_the_oldest(connection: Connection) -> None:
+    await orders(connection, b"a", b"b")
+    async with Consumer(storage=connection, group_id="g") as consumer:
+        await consumer.commit({FIRST: 100})
+        consumer.assign([FIRST])
+        assert await values(consumer, 2) == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("commits", [True, False])
+async def test_a_second_reader_is_refused_if_commits_are_automatic(connection: Connection, commits: bool) -> None:
+    await orders(connection)
+    async with reader(connection, "orders", group_id="g", enable_auto_commit=commits) as consumer:
+        waiting = asyncio.create_task(anext(consumer))
+        await asyncio.sleep(0.01)
+        with pytest.raises(RuntimeError, match="its own consumer") if commits else contextlib.nullcontext():
+            await consumer.getmany(timeout_ms=0)
+        waiting.cancel()
+        assert await consumer.getmany(timeout_ms=0) == []

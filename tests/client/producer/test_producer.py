@@ -15,7 +15,7 @@ from redbroker import Connection, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.errors import BufferFullError, DeliveryError, SerializationError
-from redbroker.client.producer.delivery import Delivery
+from redbroker.client.producer.delivery import UNREAD_FAILURES_MAX, Delivery
 from redbroker.client.producer.partitioning import STICK_BYTES
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import SettingsError
@@ -134,7 +134,8 @@ async def test_a_failed_look_up_is_logged_unless_the_caller_waits(
 
         producer.send_nowait("missing", b"a")
         producer.send_nowait("missing", b"b")
-        await producer.flush()
+        with pytest.raises(DeliveryError):
+            await producer.flush()
         [message] = caplog.messages
         assert message.startswith("An attempt to send 2 records to missing has failed")
         assert producer.counts() == ({}, {"missing": 3})
@@ -288,7 +289,8 @@ async def test_close_does_not_hang_while_redis_hangs() -> None:
             with paused(server), impatient(producer._engine.storage, 300):
                 future = producer.send_nowait("t", b"w", partition=0)
                 async with asyncio.timeout(30):
-                    await producer.close(0.1)
+                    with pytest.raises(DeliveryError, match="closed before"):
+                        await producer.close(0.1)
             with pytest.raises(DeliveryError, match="closed before") as lost:
                 future.result()
             assert lost.value.record.value == b"w"
@@ -561,3 +563,51 @@ async def until_sent(producer: Producer, value: bytes) -> int:
             with contextlib.suppress(KafkaError):
                 await producer.send("t", value, partition=0)
                 return attempts
+
+
+@pytest.mark.parametrize("end", ["flush", "close", "block"])
+async def test_an_error_that_nobody_has_read_is_raised_once(valkey: Server, end: str) -> None:
+    async with Producer(valkey.unix_url, auto_create_topics=False) as producer:
+        read = producer.send_nowait("missing", b"read")
+        unread = producer.send_nowait("missing", b"unread")
+        unread.add_done_callback(lambda _: None)
+        with pytest.raises(DeliveryError):
+            await read
+        ends = {"flush": producer.flush, "close": producer.close, "block": lambda: producer.__aexit__(None, None, None)}
+        with pytest.raises(DeliveryError, match=r"has not read: 1\.") as raised:
+            await ends[end]()
+        assert raised.value.record.value == b"unread"
+        assert unread.exception() is not None
+
+
+async def test_errors_that_waiting_callers_read_are_not_raised_again(valkey: Server) -> None:
+    async with Producer(valkey.unix_url, linger_ms=60_000) as producer:
+        errors = list[BaseException | None]()
+        producer.send_nowait("t", b"callback", partition=0).add_done_callback(lambda it: errors.append(it.exception()))
+        gathered = asyncio.gather(producer.send_nowait("t", b"gathered", partition=0), return_exceptions=True)
+        waiting = asyncio.create_task(producer.send("t", b"awaited", partition=0))
+        await until(lambda: producer._state.incomplete)
+        producer._topics.fail_unstored_records(KafkaError(ErrorCode.REQUEST_TIMED_OUT, "given up"))
+        await producer.flush()
+    assert [type(error) for error in (*errors, *await gathered, waiting.exception())] == [DeliveryError] * 3
+
+
+async def test_the_exception_of_a_block_is_not_hidden(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ZeroDivisionError):
+        async with Producer(valkey.unix_url, auto_create_topics=False) as producer:
+            producer.send_nowait("missing", b"")
+            raise ZeroDivisionError
+    assert "a send has failed" in caplog.text
+
+
+async def test_few_unread_errors_are_kept_and_all_are_counted(valkey: Server) -> None:
+    async with Producer(valkey.unix_url, auto_create_topics=False) as producer:
+        deliveries = [producer.send_nowait("missing", b"") for _ in range(100)]
+        await asyncio.gather(*deliveries[:-1], return_exceptions=True)
+        assert producer._state.unread_errors.count == 1
+        with pytest.raises(KafkaError, match="does not exist"):
+            await producer.flush()
+        await asyncio.wait([asyncio.ensure_future(producer.send_nowait("missing", b"")) for _ in range(100)])
+        assert len(producer._state.unread_errors._failures) == UNREAD_FAILURES_MAX
+        with pytest.raises(DeliveryError, match="has not read: 100"):
+            await producer.flush()

@@ -1,6 +1,7 @@
 """A login that may not see the configs of a topic: the broker rejects whole batches, and only the culprits fail."""
 
 import asyncio
+import contextlib
 import random
 from collections.abc import AsyncIterator
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 
 from redbroker import BatchContext, Connection, Consumer, Context, Producer, RedBroker, Retry, TopicPartition
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.errors import DeliveryError
 from redbroker.client.remote.topics import RemoteTopics, TopicConfigs
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 from tests.support.remote_engines import redirect
@@ -72,7 +74,9 @@ async def test_each_record_is_stored_once_and_in_order_unless_it_is_rejected_alo
                 sends.append((producer.send_nowait("invoices", value, **fields), value, fields))
                 if draws.random() < 0.1:
                     await asyncio.sleep(0)
-            await producer.flush()
+            is_any_rejected = any(len(value) == TOO_LARGE or fields["key"] is None for _, value, fields in sends)
+            with pytest.raises(DeliveryError) if is_any_rejected else contextlib.nullcontext():
+                await producer.flush()
             assert producer._pool.free == producer._pool.size
         for delivery, value, fields in sends:
             if len(value) == TOO_LARGE or fields["key"] is None:

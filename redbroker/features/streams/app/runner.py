@@ -155,7 +155,7 @@ class StreamRunner(Runner, RebalanceListener):
             storage=connection,
             group_id=application_id,
             enable_auto_commit=False,
-            **{"auto_offset_reset": "earliest", **settings, "group_remote_assignor": "range"},
+            **{**settings, "group_remote_assignor": "range"},
         )
         self.consumer.commits.restarts_after_truncation = True
         self.consumer._label = build_own_label(service_name, handler="streams")
