@@ -27,7 +27,7 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
-from redbroker.app.sending.thread_pools import wrap_thread_pools
+from redbroker.app.sending.thread_pools import watch_started_threads, wrap_thread_pools
 from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.app.values.encoding import Encoding
 from redbroker.app.wiring.connection import Connection
@@ -131,6 +131,7 @@ class RedBroker(StreamSources):
 
         wrap_logging()
         wrap_thread_pools()
+        watch_started_threads()
         config, connection, is_shared = configure_client(AppConfig, Connection, storage, None, settings)
         self._host = Host(self, config, connection, is_shared)
         self._declared = self._host.declared

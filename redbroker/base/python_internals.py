@@ -1,4 +1,4 @@
-"""The private names of asyncio, concurrent.futures and atexit that RedBroker needs: Python has no public ones for this.
+"""The private names of asyncio, concurrent.futures, threading and atexit that RedBroker needs, for lack of public ones.
 
 No other module uses one. tests/base/test_python_internals.py fails if a version of Python changes them.
 """
@@ -7,6 +7,7 @@ import asyncio
 import atexit
 import sys
 import threading
+from contextvars import Context, ContextVar
 from types import FrameType
 from typing import Any
 
@@ -63,3 +64,11 @@ def run_exit_functions() -> None:
 def get_thread_frame(thread_id: int) -> FrameType | None:
     """Return the frame that a thread runs now, or None if the thread has ended."""
     return sys._current_frames().get(thread_id)
+
+
+def preset_thread_variable[T](thread: threading.Thread, variable: ContextVar[T], value: T) -> None:
+    """Let a thread that has not started begin with this variable, unless it has a `context=` or inherits one."""
+    if vars(thread).get("_context") is None and not sys.flags.thread_inherit_context:
+        context = Context()
+        context.run(variable.set, value)
+        vars(thread)["_context"] = context

@@ -3,12 +3,14 @@
 import asyncio
 import subprocess
 import sys
+import threading
+from contextvars import Context, ContextVar
 from typing import Any
 
 import pytest
 
 from redbroker.base.background import get_running_loop_or_none
-from redbroker.base.python_internals import FutureMixin, forget_running_loop
+from redbroker.base.python_internals import FutureMixin, forget_running_loop, preset_thread_variable
 
 pytestmark = pytest.mark.slow
 
@@ -86,3 +88,14 @@ submitted.set()
 print(exit_code.result())
 """
     assert output_of(program) == "0\n"
+
+
+def test_a_thread_begins_with_a_preset_variable_unless_it_has_a_context() -> None:
+    variable = ContextVar("variable", default="unset")
+    seen = list[str]()
+    for context in (None, Context()):
+        thread = threading.Thread(target=lambda: seen.append(variable.get()), context=context)
+        preset_thread_variable(thread, variable, "preset")
+        thread.start()
+        thread.join()
+    assert seen == ["preset", "unset"]

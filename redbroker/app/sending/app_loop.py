@@ -9,6 +9,7 @@ An app that stops accepts no new calls. Those that have begun may finish within 
 """
 
 import asyncio
+import atexit
 import contextvars
 import math
 import threading
@@ -20,7 +21,8 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from types import TracebackType
 from typing import Any, Literal, Protocol
 
-from redbroker.base.background import TaskSet, cancel_and_wait
+from redbroker.app.sending.pending_calls import PendingCalls
+from redbroker.base.background import TaskSet, cancel_and_wait, get_running_loop_or_none
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking_client
@@ -161,6 +163,7 @@ class AppLoop:
         self._app = app
         self._patience_s = patience_s
         self.thread = SendingThread(app)
+        self.pending = PendingCalls(self)
         self.blocking_test: BlockingTest | None = None
         """Is set within `with app.test()`."""
         self._reset()
@@ -179,7 +182,7 @@ class AppLoop:
         self._is_thread_stopping = False  # the sending thread stops, so that the whole app can start
         self._is_thread_starting = False  # the sending thread tries to start
         self._running_calls = TaskSet()
-        self._unfinished_calls: set[LoopCall[Any]] = set()  # a stop waits for them, also if they have not begun
+        self._unfinished_calls: set[object] = set()  # a stop waits for them, also if they have not begun
         self._start_failure_count = 0
         self._start_error: BaseException | None = None
 
@@ -192,6 +195,7 @@ class AppLoop:
         """Reset the state in a child process after a fork: the app of the parent does not run there."""
         if self._claimed_by or self._is_thread_starting:
             blocking_client.KEPT_FROM_PARENT.append(self._app.forget_parent())
+        self.pending.forget_parent()
         self._reset()
 
     # --- called by the app, in its event loop --------------------------------------------------------------------
@@ -226,6 +230,8 @@ class AppLoop:
 
         Calls that only read are not waited for. Return the seconds that are left of `timeout_s`.
         """
+        if not self.is_in_sending_thread:  # that may stop only for the whole app, in which the program awaits them
+            self.pending.run_all()
         with self._lock:
             self.loop = None
         deadline_s = time.monotonic() + timeout_s
@@ -350,6 +356,19 @@ class AppLoop:
         except CancelledError:
             raise asyncio.CancelledError from None
 
+    def run_in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Begin a call for which only the stop of the app waits. Raises RuntimeError where `run_async` would."""
+        check_fork()
+        if self.claimed_loop is get_running_loop_or_none():
+            task = self.start_call(work())  # at once, so that no later send overtakes it
+            self._unfinished_calls.add(task)
+            task.add_done_callback(self._unfinished_calls.discard)
+            return
+        with self._lock:
+            if self.loop is None:
+                raise RuntimeError(NOT_RUNNING)
+            self._submit(self.loop, work, only_reads=False, ended=None)
+
     def _submit[T](
         self,
         loop: asyncio.AbstractEventLoop,
@@ -464,6 +483,13 @@ class AppLoop:
 
 
 APP_LOOPS: weakref.WeakSet[AppLoop] = weakref.WeakSet()
+
+
+@atexit.register
+def _run_pending_calls() -> None:
+    """Run what the program has never awaited. Python calls this before the earlier `blocking_client.close_all`."""
+    for app_loop in list(APP_LOOPS):
+        app_loop.pending.run_all()
 
 
 @after_fork

@@ -5,6 +5,7 @@
     asyncio.run(invoices.send(…))   in a thread: sent in the event loop of the app
 
 A context variable has the call, because tasks and `asyncio.to_thread` copy it. For pools, see `thread_pools.py`.
+For a send without `await` outside of a call, see `pending_calls.py`.
 """
 
 import asyncio
@@ -12,11 +13,13 @@ import contextlib
 import functools
 import inspect
 import os
+import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Concatenate, Protocol
+from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, Protocol
 
+from redbroker.app.sending.pending_calls import PendingCall
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError
@@ -108,6 +111,19 @@ class InboxCounts(Protocol):
     sends_ended: int
 
 
+class ThreadSender(Protocol):
+    """The part of `Sender` that a `StartedThread` uses."""
+
+    def report_thread_send(self, thread_name: str) -> None: ...
+
+
+class StartedThread(NamedTuple):
+    """A thread that a call with a transaction has started, and the apps through which it has sent outside of that."""
+
+    thread: threading.Thread
+    senders: set[ThreadSender]
+
+
 class HandlerCall:
     """Tracks the sends of one call of a handler, so that its record is done only when all of them are stored.
 
@@ -133,6 +149,7 @@ class HandlerCall:
         "outbox_sends",
         "results",
         "set_counts",
+        "started_threads",
         "storage_url",
     )
     is_in_child = False
@@ -159,6 +176,7 @@ class HandlerCall:
         self.has_ended = False  # unlike `has_returned`, only after `finish`
         self.has_failed = False
         self.has_pool_work = False  # whether it has submitted work to a thread pool
+        self.started_threads: list[StartedThread] | None = None  # see `thread_pools.py`
         self.failure_variables: dict[ContextVar[Any], Any] | None = None  # see `error_context.py`
         self.set_counts: Counter[str] | None = None  # how often it has opened which job set
         self._unawaited_sends: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
@@ -171,27 +189,27 @@ class HandlerCall:
         """Whether the handler has returned, has failed or was cancelled."""
         return self._has_returned
 
+    @property
+    def has_transaction(self) -> bool:
+        """Whether its sends are stored together or not at all: with `exactly_once` or `inbox=`."""
+        return self.results is not None or self.outbox_sends is not None
+
     def has_open_sends(self) -> bool:
         """Return whether `finish` has a send to run, or to wait for. Work in a thread pool may begin one any time."""
         return bool(self._unawaited_sends or self._running_count or self.has_pool_work)
 
-    def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
-        """Return a coroutine that sends. If the handler does not await it, `finish` does."""
+    def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]], name: str) -> Coroutine[Any, Any, T]:
+        """Return a coroutine that sends. If the handler does not await it, `finish` does. `name` is its method."""
         if self.on_send is not None:  # set by `Inbox.is_new`, to warn of a send outside of its transaction
             self.on_send()
         if self._has_returned:  # a task that outlives the handler sends on its own
-            if IS_POOL_WORK.get() and self._has_completed_transaction():
+            if IS_POOL_WORK.get() and self.has_transaction and not self.has_failed:
                 send = functools.partial(_send_after_transaction, send)
-            return calls.run_async(send)
+            return PendingCall(calls.pending, name, calls.run_async(send))
         key = object()
         coroutine = self._run_send(key, calls, send)
         self._unawaited_sends[key] = coroutine
         return coroutine
-
-    def _has_completed_transaction(self) -> bool:
-        """Return whether the handler, which has returned, has a transaction that is not rolled back."""
-        has_transaction = self.results is not None or self.outbox_sends is not None
-        return has_transaction and not self.has_failed
 
     async def _run_send[T](self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a send in the event loop of the app. Until the handler has returned, count it for `finish`."""
@@ -235,19 +253,31 @@ class HandlerCall:
             await self._all_sends_ended
 
     def discard(self) -> None:
-        """Close the sends that have not begun. A handler that has failed may have left some."""
+        """End the call, and close the sends that have not begun. A handler that has failed may have left some."""
         self.has_ended = True
         self._has_returned = True
         while self._unawaited_sends:
             _, send = self._unawaited_sends.popitem()
             if inspect.getcoroutinestate(send) == inspect.CORO_CREATED:
                 send.close()
+        if self.started_threads:
+            self._report_thread_sends(self.started_threads)
+
+    def _report_thread_sends(self, started_threads: list[StartedThread]) -> None:
+        """Report the sends of the threads that have begun and ended within this call, and so have worked for it."""
+        self.started_threads = None
+        for thread, senders in started_threads:
+            if not thread.is_alive():
+                for sender in senders:
+                    sender.report_thread_send(thread.name)
 
 
 CURRENT_CALL: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)
 """The call of a handler to which the running code belongs, if there is one."""
 IS_POOL_WORK = ContextVar("redbroker_is_pool_work", default=False)
 """Whether the running code has got its call from a thread pool."""
+THREAD_SENDERS: ContextVar[set[ThreadSender] | None] = ContextVar("redbroker_thread_senders", default=None)
+"""In a `StartedThread`: its `senders`."""
 
 
 async def _send_after_transaction[T](send: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -320,8 +350,9 @@ def runs_in_app_loop[S: Sends, **P, T](
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
     """Decorate an async method that sends, so that it runs in the app's event loop, whichever loop awaits it.
 
-    Within a handler, the send also belongs to the handler's call, which runs it even if it is not awaited.
+    It runs even if it is not awaited. Within a handler, it belongs to the handler's call, which sees to that.
     """
+    name = method.__qualname__
 
     @functools.wraps(method)
     def send(self: S, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
@@ -330,12 +361,29 @@ def runs_in_app_loop[S: Sends, **P, T](
             return method(self, *args, **kwargs)
         call = CURRENT_CALL.get()
         if call is not None:  # within a handler
-            return call.add(calls, functools.partial(method, self, *args, **kwargs))
-        if calls.loop is get_running_loop_or_none():
-            return method(self, *args, **kwargs)
-        return calls.run_async(functools.partial(method, self, *args, **kwargs))
+            return call.add(calls, functools.partial(method, self, *args, **kwargs), name)
+        if calls.loop is not None and calls.loop is get_running_loop_or_none():
+            return PendingCall(calls.pending, name, method(self, *args, **kwargs))
+        calls.pending.prepare_call()
+        return PendingCall(calls.pending, name, calls.run_async(functools.partial(method, self, *args, **kwargs)))
 
     return inspect.markcoroutinefunction(send)
+
+
+def runs_if_dropped[S: Sends, **P, T](
+    method: Callable[Concatenate[S, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
+    """Decorate an async method that changes something, but is no send of a handler, so that it runs without `await`."""
+
+    @functools.wraps(method)
+    def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+        calls = self._calls
+        if calls is None:
+            return method(self, *args, **kwargs)
+        calls.pending.prepare_call()
+        return PendingCall(calls.pending, method.__qualname__, method(self, *args, **kwargs))
+
+    return inspect.markcoroutinefunction(call)
 
 
 def _after_fork() -> None:

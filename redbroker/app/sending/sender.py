@@ -10,14 +10,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
-from redbroker.app.sending.forwarded_ids import HEADER, warn_of_forwarded_id
-from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends, StoredSend, can_give_up_send
+from redbroker.app.sending.handler_call import CURRENT_CALL, THREAD_SENDERS, OutboxSends, StoredSend, can_give_up_send
+from redbroker.app.sending.pending_calls import FIX as AWAIT_FIX
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.durations import Duration, StartTime, parse_event_start
+from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import Reminders
 from redbroker.base.late_module import LateModule
-from redbroker.base.troubles import Troubles
+from redbroker.base.troubles import LASTING_S, SKIPPED_S, Line, Owner, TroubleKey, Troubles
 from redbroker.client.clock import Clock
 from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
 from redbroker.client.producer.validation import encode_record
@@ -25,7 +26,7 @@ from redbroker.client.producer.validation import encode_record
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
     from redbroker.app.noted_failures import NotedFailures
-    from redbroker.app.sending import queued_result
+    from redbroker.app.sending import forwarded_ids, queued_result
     from redbroker.app.sending.late_start import LateStart
     from redbroker.app.sending.result_buffer import Results
     from redbroker.app.topics.creation import AppTopics
@@ -38,12 +39,17 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 else:
+    forwarded_ids = LateModule("redbroker.app.sending.forwarded_ids")
     queued_result = LateModule("redbroker.app.sending.queued_result")
 
 log = logging.getLogger(__name__)
 
 ENCODED_TYPES = (bytes, type(None))
 SENDER_NUMBERS = itertools.count()
+THREAD_FIX = (
+    "Use a ThreadPoolExecutor, or threading.Thread(…, context=contextvars.copy_context()). To send outside of the"
+    " transaction on purpose, pass context=contextvars.Context()."
+)
 
 
 class RunningInstance(Protocol):
@@ -110,6 +116,7 @@ class Sender:
         """The delayed and unique jobs that were stored, by topic. They do not pass the producer."""
         self.relayed_ids: set[bytes] = set()
         """The `outbox-id` of each event that the relay is sending. If that fails, the event stays in the outbox."""
+        calls.pending.report_failure = self._report_unawaited_failure
 
     @property
     def is_running(self) -> bool:
@@ -225,8 +232,10 @@ class Sender:
             return await outbox_sends.add_record(
                 topic, value, key, headers, start, partition=partition, timestamp_ms=timestamp_ms
             )
-        if headers:
-            warn_of_forwarded_id(self.app, topic, headers)
+        if not is_in_handler:
+            self.note_thread_send()
+        elif headers:
+            forwarded_ids.warn_of_forwarded_id(self.app, topic, headers)
         results = self.results if is_in_handler else None
         if results is not None:
             record = await self.encode_bytes(
@@ -254,6 +263,52 @@ class Sender:
         # The send has failed because the topic was deleted. Create it again, and send once more.
         producer = await self._prepare_producer(topic, is_of_call=is_of_call)
         return await self._produce(producer, topic, value, key, headers, partition, timestamp, start, stored)
+
+    def note_thread_send(self) -> None:
+        """Note a send if its thread was started by a call, but does not belong to it: see `thread_pools.py`."""
+        senders = THREAD_SENDERS.get()
+        if senders is not None and CURRENT_CALL.get() is None:
+            senders.add(self)
+
+    def report_thread_send(self, thread_name: str) -> None:
+        """Report that a thread of the current call has sent, if the call's transaction could have had that send."""
+        if self.results is None and self.outbox_sends is None:
+            return
+        reason = (
+            "a threading.Thread of a handler sends outside of its transaction (exactly_once=True or inbox=), so each"
+            " attempt sends again"
+        )
+        error = RuntimeError(f"{thread_name}: {reason}. Fix: {THREAD_FIX}")
+        self.troubles.note(
+            TroubleKey(Owner(), "send of a thread"),
+            "failing",
+            Line(log, logging.ERROR, "%s", error),
+            reason=reason,
+            remedy=THREAD_FIX,
+            waited_s=LASTING_S,  # it is listed at once
+            ends_in_s=SKIPPED_S,
+        )
+        self._fail_test(error)
+
+    def _report_unawaited_failure(self, name: str, error: Exception) -> None:
+        """Report the error of a call that no caller waits for: see `pending_calls.py`."""
+        reason = f"{name} was not awaited, and has failed: {format_error(error)}"
+        self.troubles.note(
+            TroubleKey(Owner(), "unawaited call"),
+            "skipped",
+            Line(log, logging.ERROR, "%s\nFix: %s", reason, AWAIT_FIX, exc_info=error),
+            reason=reason,
+            remedy=AWAIT_FIX,
+            remind_s=0,
+            ends_in_s=SKIPPED_S,
+        )
+        slip = RuntimeError(f"{reason}\nFix: {AWAIT_FIX}")
+        slip.__cause__ = error
+        self._fail_test(slip)
+
+    def _fail_test(self, error: Exception) -> None:
+        if self.instance is not None and self.instance.failures is not None:
+            self.instance.failures.slips.append(error)
 
     def claim(
         self, options: tuple[Any, ...], key: bytes | None, value: bytes | None, headers: EncodedHeaders
@@ -354,7 +409,7 @@ class Sender:
             await self.schemas.register(topic, without_time_limit=True)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
         if headers:
-            warn_of_forwarded_id(self.app, topic, headers)
+            forwarded_ids.warn_of_forwarded_id(self.app, topic, headers)
         return await self.encode_bytes(topic, value_bytes, key_bytes, self._add_headers(headers), start=start)
 
     async def encode_bytes(
@@ -402,7 +457,7 @@ class Sender:
 
     def is_relayed(self, headers: EncodedHeaders) -> bool:
         """Return whether the record with these headers is an event that the relay sends from the outbox."""
-        return any(name == HEADER and value in self.relayed_ids for name, value in headers)
+        return any(value in self.relayed_ids and name == forwarded_ids.HEADER for name, value in headers)
 
     async def wait_for_start(self, timeout_s: float | None = None) -> None:
         """Wait if the app has started without Redis: see `LateStart.wait_for_call`. Any event loop can await this.

@@ -4,18 +4,22 @@ Pools do not pass context variables on, and have no hook for that. So RedBroker 
 the whole process, which also covers `map`, and `run_in_executor` in each event loop. The work gets only RedBroker's own
 variables: the program and its libraries may keep state in those of a pool's thread.
 
-A `threading.Thread` is left alone. One that a call starts may go on to work for others, and nothing shows when it does.
+A `threading.Thread` belongs to no call. One that a call starts may work for others at once, and their sends must not be
+rolled back with that call. Only its end shows whose it was: if it has sent and ended within a call with a transaction,
+that is reported as an error.
 """
 
 import contextvars
 import functools
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any
 
-from redbroker.app.sending.handler_call import CURRENT_CALL, IS_POOL_WORK
+from redbroker.app.sending.handler_call import CURRENT_CALL, IS_POOL_WORK, THREAD_SENDERS, StartedThread
+from redbroker.base.python_internals import preset_thread_variable
 
 OWN_PREFIX = "redbroker_"
 """Begins the name of each of RedBroker's context variables."""
@@ -43,6 +47,25 @@ def wrap_thread_pools() -> None:
         return other_variables.run(submit, pool, _bind_variables(work, own_variables), *args, **kwargs)
 
     ThreadPoolExecutor.submit = submit_in_call  # type: ignore[method-assign,assignment]
+
+
+@functools.cache
+def watch_started_threads() -> None:
+    """Patch `Thread.start`, once per process, so that a call with a transaction knows its `started_threads`."""
+    start = threading.Thread.start
+
+    @functools.wraps(start)
+    def start_in_call(thread: threading.Thread) -> None:
+        call = CURRENT_CALL.get()
+        if call is not None and call.has_transaction and not call.has_ended:
+            started = StartedThread(thread, senders=set())
+            preset_thread_variable(thread, THREAD_SENDERS, started.senders)
+            if call.started_threads is None:
+                call.started_threads = []
+            call.started_threads.append(started)
+        start(thread)
+
+    threading.Thread.start = start_in_call  # type: ignore[method-assign,assignment]
 
 
 def _bind_variables(work: Callable[..., Any], variables: dict[ContextVar[Any], Any]) -> Callable[..., Any]:

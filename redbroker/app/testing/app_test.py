@@ -499,6 +499,8 @@ class AppTest:
         Return False if a record was appended during the check: it may be meant for a runner that was checked before.
         """
         check_repeats(self._failures)
+        if any(host.calls.pending.in_background for host in self._hosts):  # sends without `await`
+            return False
         await self.engine.movers.deliver_due()
         appended_before = self._server.appended_count
         return (

@@ -208,14 +208,14 @@ async def test_background_tasks_that_send_for_ever_do_not_hold_the_handler(exact
         await asyncio.wait(tasks)
 
 
-async def test_a_send_that_a_background_task_forgets_to_await_gets_a_warning() -> None:
+async def test_a_send_that_a_background_task_forgets_to_await_is_sent() -> None:
     app = RedBroker()
     ended = asyncio.Event()
     tasks = list[asyncio.Task[None]]()
 
     async def later() -> None:
         await ended.wait()
-        app.send("log", "lost")
+        app.send("log", b"late")
 
     @app.topic("orders", value=str).subscribe(group="g")
     async def handle(order: str) -> None:
@@ -223,9 +223,10 @@ async def test_a_send_that_a_background_task_forgets_to_await_gets_a_warning() -
 
     async with app.test() as t:
         await t.send("orders", "tea")
-        with pytest.warns(RuntimeWarning, match="was never awaited"):
-            ended.set()
-            await tasks[0]
+        ended.set()
+        await tasks[0]
+        await t.settle()
+        assert await t.sent("log") == [b"late"]
 
 
 async def test_jobs_join_the_transaction_also_those_for_later() -> None:
@@ -345,7 +346,7 @@ async def test_a_thread_without_the_context_sends_at_once() -> None:
 
     @app.topic("orders", value=str).subscribe(group="g", exactly_once=True, dlq="dead")
     def handle(order: str) -> None:
-        thread = threading.Thread(target=contextvars.Context().run, args=(lambda: sent.append(log.blocking.send("x")),))
+        thread = threading.Thread(target=lambda: sent.append(log.blocking.send("x")), context=contextvars.Context())
         thread.start()
         thread.join()
         raise ValueError("the record stays, as if another service had sent it")
@@ -354,7 +355,7 @@ async def test_a_thread_without_the_context_sends_at_once() -> None:
         await t.send("orders", "tea")
         assert await t.sent("log") == ["x"]
         assert sent[0].offset == 0
-        assert t.failures
+        assert [type(error) for _, error in t.failures] == [ValueError]
 
 
 async def test_the_calls_are_coroutine_functions_for_frameworks() -> None:

@@ -2,14 +2,17 @@
 
 import asyncio
 import contextvars
+import queue
 import subprocess
 import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
+from sqlalchemy import MetaData, create_engine
 
-from redbroker import Context, RedBroker
+from redbroker import Context, RedBroker, outbox_tables
 from redbroker.client.config import warn_once
 from redbroker.client.types import Sent
 
@@ -107,3 +110,62 @@ with ThreadPoolExecutor(1) as threads, InterpreterPoolExecutor(1) as interpreter
 
 def test_a_thread_that_inherits_variables_does_not_keep_the_call_and_an_interpreter_gets_none() -> None:
     subprocess.run([sys.executable, "-X", "thread_inherit_context=1", "-c", OTHER_POOLS], check=True)
+
+
+@pytest.mark.parametrize("transaction", ["exactly_once", "inbox"])
+@pytest.mark.parametrize("sends", ["event", "delayed job"])
+async def test_a_joined_thread_that_sends_outside_of_the_transaction_is_an_error(
+    transaction: str, sends: str, tmp_path: Path
+) -> None:
+    app = RedBroker()
+    invoices = app.topic("invoices", value=str)
+    mails = app.queue("mails", value=str)
+    engine = create_engine(f"sqlite:///{tmp_path}/db")
+    metadata = MetaData()
+    outbox_tables(metadata)
+    metadata.create_all(engine)
+    inbox = app.inbox(engine) if transaction == "inbox" else None
+
+    @app.topic("orders").subscribe(group="billing", exactly_once=inbox is None, inbox=inbox)
+    def bill(order: bytes) -> None:
+        send = (invoices if sends == "event" else mails).blocking.send
+        thread = threading.Thread(target=send, args=["tea"], kwargs={"delay": "1h"})
+        thread.start()
+        thread.join()
+
+    with pytest.raises(RuntimeError, match=r"outside of its transaction.*copy_context"):
+        async with app.test() as t:
+            await t.send("orders", b"")
+            assert [trouble.cause for trouble in app.connection._troubles.list_lasting()] == ["send of a thread"]
+    engine.dispose()
+
+
+async def test_a_thread_with_the_context_of_its_call_joins_and_one_that_works_for_others_does_not() -> None:
+    app = RedBroker()
+    invoices = app.topic("invoices", value=str)
+    work = queue.Queue[str]()
+
+    def serve() -> None:
+        while text := work.get():
+            invoices.blocking.send(text)
+            work.task_done()
+
+    server = threading.Thread(target=serve, daemon=True)
+
+    @app.topic("orders").subscribe(group="billing", exactly_once=True, dlq="dead")
+    def bill(order: bytes) -> None:
+        server.start()
+        work.join()
+        own = threading.Thread(target=invoices.blocking.send, args=["own"], context=contextvars.copy_context())
+        own.start()
+        own.join()
+        raise ValueError
+
+    async with app.test() as t:
+        work.put("of other code")
+        await t.send("orders", b"")
+        work.put("later")
+        work.put("")
+        await asyncio.to_thread(server.join)
+        assert [type(error) for _, error in t.failures] == [ValueError]
+        assert await t.sent(invoices) == ["of other code", "later"]

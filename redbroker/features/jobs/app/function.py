@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, Unpack
 
+from redbroker.app.sending.handler_call import runs_if_dropped
 from redbroker.base.durations import Duration
 from redbroker.base.late_module import LateModule
 from redbroker.client.types import ConsumerRecord
@@ -54,6 +55,7 @@ class FunctionSender[**P, R]:
         self._chosen_options = chosen_options  # without the defaults, which differ from queue to queue
         self.queue: FunctionQueue = declared.queue
         self.signature: Signature = declared.signature
+        self._calls = declared.queue.sender.calls
         options = {**declared._default_options, **chosen_options}
         self._all_options: Mapping[str, Any] = options
         # `blocking` always returns this object, so that the tests of users can patch it.
@@ -85,6 +87,7 @@ class FunctionSender[**P, R]:
         """
         return self.queue.send(self.signature.encode(args, kwargs), **self._options)
 
+    @runs_if_dropped
     async def request(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Let a worker call the function with these arguments, wait for the reply, and return it with its type.
 

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, overload
 
-from redbroker.app.sending.handler_call import CURRENT_CALL, runs_in_app_loop
+from redbroker.app.sending.handler_call import CURRENT_CALL, runs_if_dropped, runs_in_app_loop
 from redbroker.base.backoff import Backoff
 from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, to_ms, to_seconds
@@ -337,6 +337,7 @@ class Queue[V = bytes]:
             expires = self.options.defaults.expires
         if result is INHERITED:
             result = self.options.defaults.result if every is None else False  # a schedule has none
+        self.sender.note_thread_send()
         has_limits = timeout_s is not INHERITED or soft_timeout_s is not INHERITED
         has_times = delay is not None or at is not None or expires is not None or every is not None or tz != "UTC"
         has_state = result or unique is not None or unique_until != "end" or skip_if_busy
@@ -471,6 +472,7 @@ class Queue[V = bytes]:
     @overload
     async def request[R](
         self,
+        /,
         value: V,
         *,
         reply: type[R],
@@ -482,6 +484,7 @@ class Queue[V = bytes]:
     @overload
     async def request(
         self,
+        /,
         value: V,
         *,
         reply: object = ...,
@@ -490,6 +493,7 @@ class Queue[V = bytes]:
         headers: Any = ...,
         priority: Priority = ...,
     ) -> Any: ...
+    @runs_if_dropped
     async def request(
         self,
         value: V,

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from redbroker.app.calls.log_fields import get_current_fields
+from redbroker.app.sending.handler_call import runs_if_dropped
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import KafkaError
 from redbroker.base.late_module import LateModule
@@ -29,6 +30,7 @@ from redbroker.features.jobs.storage.origin import Origin, encode_no_result
 from redbroker.features.jobs.storage.repeated import call_with_retries
 
 if TYPE_CHECKING:
+    from redbroker.app.sending.app_loop import AppLoop
     from redbroker.app.sending.sender import Sender
     from redbroker.features.jobs.app import job_uses, seen_errors
     from redbroker.features.jobs.storage.results import StoredJob
@@ -210,6 +212,7 @@ class SentJob[R = Any]:
         load_status = partial(call_with_retries, self._load_status, REQUEST_TIMEOUT_S, setting="")
         return await sender.calls.run_async(load_status)
 
+    @runs_if_dropped
     async def cancel(self) -> bool:
         """Cancel the job. Return False if there is no such job, or if it has succeeded, failed or expired.
 
@@ -248,6 +251,10 @@ class SentJob[R = Any]:
         return f"SentJob(id={self.id!r})"
 
     # --- inside --------------------------------------------------------------------------------------------------
+
+    @property
+    def _calls(self) -> AppLoop | None:
+        return None if self._sender is None else self._sender.calls
 
     def _get_sender(self) -> Sender:
         """Return the sender of the app. Raises RuntimeError if the job was sent without `result=`, and so has none."""

@@ -28,12 +28,12 @@ class ChildCall(HandlerCall):
         super().__init__(context=job, storage_url=storage_url, may_run_again=may_run_again)
         self._calls: AppLoop | None = None
 
-    def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+    def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]], name: str) -> Coroutine[Any, Any, T]:
         """Start the app's event loop in a thread if it does not run yet, and add a send to this call."""
         self._calls = calls
         if calls.loop is None:
             calls.run(lambda: asyncio.sleep(0))  # running anything starts the event loop
-        return super().add(calls, send)
+        return super().add(calls, send, name)
 
     def wait(self) -> None:
         """Block until all that the call has sent is stored."""

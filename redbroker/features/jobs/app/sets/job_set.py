@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.sending.handler_call import runs_in_app_loop
+from redbroker.app.sending.handler_call import runs_if_dropped, runs_in_app_loop
 from redbroker.features.jobs.app.job_results import JobError
 from redbroker.features.jobs.app.result_waits import report_poll
 from redbroker.features.jobs.app.sent_job import REQUEST_TIMEOUT_S, BlockingSentJob, SentJob
@@ -88,6 +88,7 @@ class JobSet:
             for member in members:
                 yield member
 
+    @runs_if_dropped
     async def cancel(self) -> bool:
         """Cancel all unfinished members. Return False if there is no such set, or if its members have all ended.
 
