@@ -92,8 +92,8 @@ class SqlalchemyConnection(SqlConnection):
     def has_statement_hooks(self) -> bool:
         events = self._db.dispatch
         dialect_events = self._db.dialect.dispatch
-        has_hook_before = any(listener is not check_statement for listener in events.before_cursor_execute)
-        return bool(has_hook_before or events.after_cursor_execute or dialect_events.do_execute)
+        has_dialect_hook = any(listener is not check_statement for listener in dialect_events.do_execute)
+        return bool(events.before_cursor_execute or events.after_cursor_execute or has_dialect_hook)
 
     @contextlib.contextmanager
     def convert_errors(self, sql: str) -> Iterator[None]:

@@ -11,7 +11,6 @@ SQLAlchemy has no event that tells `close` from a rollback in time, so this wrap
 
 import functools
 import gc
-import inspect
 import os
 import sys
 import weakref
@@ -23,7 +22,7 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
 
 from redbroker.features.outbox.lost_events import ReportLoss
-from redbroker.features.outbox.with_sqlalchemy.writes import HAS_COMMITTED, Writes
+from redbroker.features.outbox.with_sqlalchemy.writes import HAS_COMMITTED, Writes, call_before
 
 WATCH = "_redbroker_watch"
 """An attribute that we add to a session or connection. A session may not be hashable, so it cannot be a key."""
@@ -127,21 +126,13 @@ def _wrap_async_closes() -> None:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession  # it needs greenlet
 
     for owner_class in (AsyncSession, AsyncConnection):
-        _wrap_async_close(owner_class)
+        call_before(owner_class, "close", _note_failure)
 
 
-def _wrap_async_close(owner_class: Any) -> None:
-    """Look for an exception when `close` is called. It then runs in another task or greenlet, which has none."""
-    close: Callable[..., Any] = owner_class.close
-
-    @inspect.markcoroutinefunction
-    @functools.wraps(close)
-    def note_failure_and_close(db: Any, *args: Any, **kwargs: Any) -> Any:
-        if sys.exception() is not None and (owner := _get_owner(db)) is not None:
-            _end_watch(owner, has_failed=True)
-        return close(db, *args, **kwargs)
-
-    owner_class.close = note_failure_and_close
+def _note_failure(db: Any) -> None:
+    """Look for an exception when an async `close` is called. It then runs in a task or greenlet, which has none."""
+    if sys.exception() is not None and (owner := _get_owner(db)) is not None:
+        _end_watch(owner, has_failed=True)
 
 
 def _end_watch(owner: Session | Connection, *, has_failed: bool) -> Exception | None:

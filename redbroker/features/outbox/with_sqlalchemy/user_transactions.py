@@ -20,6 +20,7 @@ from redbroker.features.outbox.with_sqlalchemy.session_connections import (
     describe_database,
     watch_connections,
 )
+from redbroker.features.outbox.with_sqlalchemy.writes import call_before
 
 UNAWAITED_CALLS = "_redbroker_unawaited_calls"
 """An attribute that we add to a session or connection. A session may not be hashable, so it cannot be a key."""
@@ -34,7 +35,7 @@ def listen_to_transactions() -> None:
     event.listen(Session, "after_begin", note_connection)
     event.listen(Session, "after_begin", check_new_connection)
     event.listen(Session, "before_commit", _refuse_commit_without_await)
-    event.listen(Engine, "savepoint", _begin_before_savepoint)
+    call_before(Connection, "begin_nested", _begin_before_savepoint)
 
 
 def begin_before_savepoints(sqlite_file: str) -> None:
@@ -132,12 +133,14 @@ def _refuse_commit_without_await(sync_db: Session | Connection) -> None:
             raise RuntimeError("A call of outbox.add or inbox.is_new has not run before the commit. Fix: await it.")
 
 
-def _begin_before_savepoint(connection: Connection, _name: str | None) -> None:
+def _begin_before_savepoint(connection: Connection) -> None:
     if connection.dialect.name != "sqlite" or describe_database(connection.engine.url) not in _sqlite_files:
         return
     driver = unwrap_aiosqlite(connection.connection.driver_connection)
     if driver.isolation_level is None or getattr(driver, "autocommit", None) is True:
         return  # the application sends BEGIN and COMMIT itself, if it wants them
+    if not connection.in_transaction():
+        connection.begin()  # a listener of the application may send BEGIN
     if not driver.in_transaction:
         # A deferred transaction that has read cannot wait for the relay's writes, and fails at once.
         connection.exec_driver_sql("BEGIN IMMEDIATE")

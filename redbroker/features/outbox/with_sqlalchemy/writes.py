@@ -1,15 +1,17 @@
 """Follows what the transactions of SQLAlchemy write, and refuses writes beside a handler with `inbox=`.
 
-The listeners are on the class `Engine`, because a session can reach our database through any engine.
+This covers all engines, because a session can reach our database through any of them. So it must cost next to nothing:
+the events of a dialect do, but any event of an engine slows down each of its transactions.
 """
 
 import contextlib
 import functools
+import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Dialect, NestedTransaction, Transaction, event
 
 from redbroker.features.outbox.drivers import count_with_cursor
 from redbroker.features.outbox.other_writes import find_handler_connection, is_write
@@ -51,47 +53,66 @@ def track_writes(connection: Connection) -> Writes:
     return writes
 
 
+def call_before(owner_class: type, name: str, before: Callable[[Any], None]) -> None:
+    """Make a public method of SQLAlchemy first call `before` with its object. If that raises, it does not run."""
+    method = getattr(owner_class, name)
+
+    @functools.wraps(method)
+    def call_both(owner: object, *args: Any, **kwargs: Any) -> Any:
+        before(owner)
+        return method(owner, *args, **kwargs)
+
+    if inspect.iscoroutinefunction(method):  # for mocks
+        inspect.markcoroutinefunction(call_both)
+    setattr(owner_class, name, call_both)
+
+
 @functools.cache
 def listen_to_writes() -> None:
-    """Add the listeners, once for all engines."""
-    event.listen(Engine, "before_cursor_execute", check_statement, retval=True)  # else SQLAlchemy wraps the function
-    event.listen(Engine, "rollback_savepoint", _forget_events)
-    for name in ("commit", "prepare_twophase", "commit_twophase"):
-        event.listen(Engine, name, _check_commit)
-    for name in ("rollback", "rollback_twophase"):
-        event.listen(Engine, name, _end_transaction)
+    """Set up the checks, once for all engines."""
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Dialect, name, check_statement)
+    call_before(Transaction, "commit", _check_commit)
+    call_before(Transaction, "rollback", _note_rollback)
+    call_before(Transaction, "close", _note_rollback)
 
 
-def check_statement(
-    connection: Connection, _cursor: object, sql: str, arguments: Any, _context: object, _is_many: bool
-) -> tuple[str, Any]:
+def check_statement(_cursor: object, sql: str, *arguments_and_context: Any) -> None:
     """Note a write, or refuse it. Its commit would be too late: it may wait for a lock of the handler for ever."""
-    if is_write(sql):
-        if _is_beside_handler(connection):
-            raise RuntimeError(BESIDE_HANDLER)
-        writes = track_writes(connection)
-        if writes.before_write is not None:
-            writes.before_write()
-        writes.has_changes = True
-    return sql, arguments
-
-
-def _check_commit(connection: Connection, *_: object) -> None:
-    _end_transaction(connection)
-    if _is_beside_handler(connection) and _has_changed_tables(connection):
-        connection.invalidate()  # SQLAlchemy sends no rollback after a failed commit
+    context = arguments_and_context[-1]
+    if context is None or not is_write(sql):
+        return
+    connection = context.root_connection
+    if _is_beside_handler(connection):
         raise RuntimeError(BESIDE_HANDLER)
+    writes = track_writes(connection)
+    if writes.before_write is not None:
+        writes.before_write()
+    writes.has_changes = True
+
+
+def _check_commit(transaction: Transaction) -> None:
+    connection = transaction.connection
+    if transaction is not connection.get_transaction():  # a savepoint, or it has ended
+        return
+    if _is_beside_handler(connection) and _has_changed_tables(connection):
+        connection.invalidate()  # nothing must commit if the caller catches the error
+        raise RuntimeError(BESIDE_HANDLER)
+    _end_writes(connection)
     vars(connection)[HAS_COMMITTED] = True
 
 
-def _end_transaction(connection: Connection, *_: object) -> None:
-    _forget_events(connection)
-    vars(connection).pop(WRITES, None)
-
-
-def _forget_events(connection: Connection, *_: object) -> None:
+def _note_rollback(transaction: Transaction) -> None:
     """Note that the application has decided about its events. In doubt, a savepoint's rollback counts for all."""
-    if writes := vars(connection).get(WRITES):
+    connection = transaction.connection
+    if transaction is connection.get_transaction():
+        _end_writes(connection)
+    elif isinstance(transaction, NestedTransaction) and transaction.is_active:
+        track_writes(connection).event_topic = None
+
+
+def _end_writes(connection: Connection) -> None:
+    if writes := vars(connection).pop(WRITES, None):
         writes.event_topic = None
 
 
