@@ -58,7 +58,6 @@ def command(
 
     from redbroker.admin.records.reader import Reader
     from redbroker.app.wiring.engine import open_engine
-    from redbroker.engine.startup import refuse_lossy_storage
 
     async def copy_topic(cluster: OverRedis) -> dict[str, Any]:
         """Create the new topic and copy the records, or in a dry run only count them. Return the JSON result."""
@@ -77,7 +76,7 @@ def command(
                 target_engine.changes.author = source_engine.changes.author
                 target_engine.changes.api = source_engine.changes.api
             if not dry_run:
-                await refuse_lossy_storage(target_engine)
+                await target_engine.refuse_lossy_storage()
             new_topic = await target_engine.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
             result = {
                 "topic": source,

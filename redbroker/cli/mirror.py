@@ -62,10 +62,9 @@ def run(
     """
 
     async def copy_and_follow(engine: Engine, source: Source) -> None:
-        from redbroker.engine.startup import refuse_lossy_storage
         from redbroker.features.mirror.mirror import Mirror
 
-        await refuse_lossy_storage(engine)
+        await engine.refuse_lossy_storage()
         with show_progress("copied", total=None) as advance:
             await Mirror(engine, source, topics or ["*"], advance).run()
 
@@ -85,10 +84,9 @@ def finish(
     copied_count = 0
 
     async def finish_topics(engine: Engine, source: Source) -> list[str]:
-        from redbroker.engine.startup import refuse_lossy_storage
         from redbroker.features.mirror.mirror import Mirror
 
-        await refuse_lossy_storage(engine)
+        await engine.refuse_lossy_storage()
         with show_progress("copied", total=None) as advance:
 
             def count_copied(records: int) -> None:

@@ -24,13 +24,7 @@ from redbroker.cli.tuning import tune
 from redbroker.cli.wiring import BROKER_EXTENSIONS, OpenedTier
 from redbroker.console.hosting.hosting import host_behind_http_port, host_on_own_port
 from redbroker.engine import Engine
-from redbroker.engine.startup import (
-    list_start_warnings,
-    preload,
-    preload_reading,
-    refuse_lossy_storage,
-    wait_for_storage,
-)
+from redbroker.engine.startup import preload, preload_reading, wait_for_storage
 from redbroker.engine.storage_url import format_storage_name, is_embedded
 from redbroker.security.addresses import is_loopback
 from redbroker.security.listeners import choose_console_mode, load_checked_listeners, needs_no_login
@@ -65,8 +59,8 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
         signals = Signals(cancel_scope)
         async with contextlib.AsyncExitStack() as stack:
             engine = await wait_for_storage(settings, lambda: stack.enter_async_context(open_engine(settings)))
-            remaining_risks = await wait_for_storage(settings, lambda: refuse_lossy_storage(engine))
-            for risk in remaining_risks + list_start_warnings(engine):
+            remaining_risks = await wait_for_storage(settings, engine.refuse_lossy_storage)
+            for risk in remaining_risks + engine.start_warnings:
                 log.warning(str(risk))
             console = None
             proxy = None  # passes requests from the worker's HTTP port to the console

@@ -27,7 +27,7 @@ from redbroker.client.keywords import ConnectionSettings
 from redbroker.client.tracing import load_for_sending, load_opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
-from redbroker.engine.startup import list_start_warnings, preload, preload_reading, refuse_lossy_storage
+from redbroker.engine.startup import preload, preload_reading
 from redbroker.engine.storage_url import is_kafka
 from redbroker.settings.config import DEFAULTS, Settings, SettingsError
 
@@ -88,7 +88,7 @@ class Connection:
         if not (isinstance(engine, Engine) and self.refuses_lossy_storage):
             return
         try:
-            remaining_risks = await refuse_lossy_storage(engine)
+            remaining_risks = await engine.refuse_lossy_storage()
         except KafkaError as error:
             omit_traceback(error)
             raise
@@ -140,7 +140,7 @@ class Connection:
         engine.troubles = self._troubles
         self._context = context
         if self.logs_risks:
-            for risk in list_start_warnings(engine):
+            for risk in engine.start_warnings:
                 warn_once(str(risk))
         if self.api == "sdk":
             process = f"app {socket.gethostname()} (pid {os.getpid()})"

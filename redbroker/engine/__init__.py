@@ -11,6 +11,7 @@ Each folder imports only those below it:
 
     interface.py       what the SDK needs of an engine
     assembly.py        checks the servers, and builds the engine
+    lossy_masters.py   refuses a Redis that is known to lose data
     roles/             the parts and tasks of writing, reading and maintaining
     extensions.py      what it needs of the features jobs, tier and quorum, which it does not import
     startup.py         starts the embedded server, and connects
@@ -296,6 +297,20 @@ class Engine:
     def risks(self) -> list[Finding]:
         """The findings that can cost records."""
         return [finding for finding in self.findings if finding.level == "risk"]
+
+    @property
+    def start_warnings(self) -> list[Finding]:
+        """The risks that a process logs when it connects. `refuse_lossy_storage` deals with the others."""
+        return [risk for risk in self.risks if not risk.may_refuse_start]
+
+    async def refuse_lossy_storage(self) -> list[Finding]:
+        """Raise `LossyStorageError` if a master is known to lose data. Call it before a process begins to write.
+
+        Return the risks of this kind that remain, for the log: those of replicas, and of masters that have had one.
+        """
+        from redbroker.engine.assembly import refuse_lossy_storage
+
+        return await refuse_lossy_storage(self)
 
     def new_producer_id(self) -> int:
         """Return a unique producer id."""

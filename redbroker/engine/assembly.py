@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.background import run_all
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.engine import Engine
 from redbroker.engine.health.findings import Finding
 from redbroker.engine.keys import MetaKeys
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 MEMORY_CLUSTER_ID = "in-memory-cluster-0000"
+ACCEPTED_URLS: set[str] = set()
+"""The storages with which this process, or the one that has forked it, has started. They are not refused later."""
 
 
 async def open_engine(settings: Settings, extensions: Extensions, storage: RedisStorage, lifetime: Lifetime) -> Engine:
@@ -102,6 +105,20 @@ async def open_engine(settings: Settings, extensions: Extensions, storage: Redis
     topic_findings = check_topics(engine.topics.all().values(), durability, engine.topics.configs.broker)
     engine.findings = [*topic_findings, *server_findings]
     return engine
+
+
+async def refuse_lossy_storage(engine: Engine) -> list[Finding]:
+    """Implement `Engine.refuse_lossy_storage`. A Redis without such findings costs no request and no import."""
+    url = engine.settings.storage_url
+    if engine.settings.storage_disposable or url in ACCEPTED_URLS:
+        return []
+    if any(finding.may_refuse_start for finding in engine.findings):
+        with IMPORT_LOCK:
+            from redbroker.engine.lossy_masters import refuse_lossy_masters
+
+        await refuse_lossy_masters(engine)
+    ACCEPTED_URLS.add(url)
+    return [risk for risk in engine.risks if risk.may_refuse_start]
 
 
 async def _catch_up(engine: Engine, storage: RedisStorage, replica_counts: ReplicaCounts | None) -> None:

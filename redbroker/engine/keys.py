@@ -194,7 +194,7 @@ Cluster: rb:{meta}:…
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
     taken          hash     worker -> the changes that it is writing, see take_changes.lua
     replicas       hash     `recognized`: the greatest number of replicas that were seen at the same time
-    replicated     hash     the masters without an append-only file that have had a replica, see redis/lossy_masters.py
+    replicated     hash     the masters without an append-only file that have had a replica, see lossy_masters.py
     changes        channel  "topics", "workers" or "security" when their version changes; "unlogged" when it grows
 
 

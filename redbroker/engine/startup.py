@@ -1,4 +1,4 @@
-"""The start of a process: starts the embedded server or waits for Redis, and refuses a storage that loses data."""
+"""Connects to the storage when an engine opens: starts the embedded server, or waits until Redis is reachable."""
 
 import asyncio
 import contextlib
@@ -10,15 +10,13 @@ from typing import TYPE_CHECKING
 from redbroker.base import anyio_scopes
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.late_module import IMPORT_LOCK, import_late
+from redbroker.base.late_module import import_late
 from redbroker.engine.health.outage import Outage
 from redbroker.engine.storage import StorageError
 from redbroker.engine.storage_url import embedded_directory, is_embedded, is_kafka
 from redbroker.settings.config import NotGiven, SettingsError
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
-    from redbroker.engine.health.findings import Finding
     from redbroker.engine.lifetime import Lifetime
     from redbroker.engine.redis.extensions import StorageExtensions
     from redbroker.engine.redis.storage import RedisStorage
@@ -32,8 +30,6 @@ NO_ADDRESS = (
     "No storage address is given; fix: set REDBROKER_STORAGE_URL to redis://HOST:PORT, or to embedded: for a server"
     " that only this machine can use, with its data in {folder}."
 )
-ACCEPTED_URLS: set[str] = set()
-"""The storages with which this process, or the one that has forked it, has started. They are not refused later."""
 
 
 class LossyStorageError(StorageError):
@@ -109,40 +105,6 @@ async def _start_embedded(settings: Settings, lifetime: Lifetime) -> None:
         lifetime.at_end(server.leave)
         await server.start()
     lifetime.run(server.watch())
-
-
-def list_start_warnings(engine: Engine) -> list[Finding]:
-    """Return the risks that a process logs when it connects. `refuse_lossy_storage` deals with the others."""
-    return [risk for risk in engine.risks if not risk.may_refuse_start]
-
-
-async def refuse_lossy_storage(engine: Engine) -> list[Finding]:
-    """Raise `LossyStorageError` if a master is known to lose data. Call it before a process begins to write.
-
-    Return the risks of this kind that remain, for the log: those of replicas, and of masters that have had one.
-    """
-    url = engine.settings.storage_url
-    if engine.settings.storage_disposable or url in ACCEPTED_URLS:
-        return []
-    if any(finding.may_refuse_start for finding in engine.findings):
-        with IMPORT_LOCK:
-            from redbroker.engine.redis.lossy_masters import check_masters
-
-        if lossy_findings := await check_masters(engine):
-            raise LossyStorageError(ErrorCode.POLICY_VIOLATION, _describe_refusal(lossy_findings))
-    ACCEPTED_URLS.add(url)
-    return [risk for risk in engine.risks if risk.may_refuse_start]
-
-
-def _describe_refusal(findings: list[Finding]) -> str:
-    """Return the message for lossy masters. It has all findings of the first one, and the addresses of the others."""
-    first_master, *other_masters = dict.fromkeys(finding.server for finding in findings)
-    sentences = ["RedBroker does not write to a Redis that is known to lose data."]
-    sentences += [f"{finding}." for finding in findings if finding.server == first_master]
-    if other_masters:
-        sentences.append(f"Also fix {', '.join(other_masters)}: `redbroker doctor` shows how.")
-    sentences.append("If the data may be lost, set storage_disposable=true (REDBROKER_STORAGE_DISPOSABLE=true).")
-    return " ".join(sentences)
 
 
 def is_temporary(error: BaseException) -> bool:

@@ -1,7 +1,7 @@
 """Rules about the settings of a Redis server: what can be lost with each, and the command that fixes it.
 
-A risk can lose acknowledged records. `lossy_masters.py` says which refuse a start. `redbroker doctor` also shows notes.
-All functions are pure. `inspection.py` reads the settings from the servers.
+A risk can lose acknowledged records. `engine/lossy_masters.py` says which of them refuse a start. `redbroker doctor`
+also shows notes. All functions are pure. `inspection.py` reads the settings from the servers.
 """
 
 import re

@@ -9,9 +9,10 @@ A failover uses up a replica, and Redis soon forgets that it had one. So the has
 import contextlib
 from typing import TYPE_CHECKING, cast
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.inspection import inspect
+from redbroker.engine.startup import LossyStorageError
 from redbroker.engine.storage import parse_info
 
 if TYPE_CHECKING:
@@ -24,17 +25,30 @@ ONLY_MASTER = "master"
 """The field of `MetaKeys.replicated` without a cluster. In a cluster, the fields are node ids."""
 
 
-async def check_masters(engine: Engine) -> list[Finding]:
-    """Return the findings that make a master lossy. If there are any, first renew them in `engine.findings`.
+async def refuse_lossy_masters(engine: Engine) -> None:
+    """Raise `LossyStorageError` if a master is lossy, and another `KafkaError` if Redis fails.
 
-    The engine may have been open for a while, and an operator may have fixed Redis meanwhile. Raises `KafkaError`.
+    Before a refusal, this checks the servers again: the engine may have been open for a while, and an operator may have
+    fixed Redis meanwhile. It updates `engine.findings` then.
     """
     if not await _select_lossy(engine):
-        return []
+        return
     new_findings = await inspect(cast("RedisStorage", engine.storage), engine.settings, engine.durability)
     other_findings = [finding for finding in engine.findings if not finding.may_refuse_start]
     engine.findings = [finding for finding in new_findings if finding.may_refuse_start] + other_findings
-    return await _select_lossy(engine)
+    if lossy_findings := await _select_lossy(engine):
+        raise LossyStorageError(ErrorCode.POLICY_VIOLATION, _describe_refusal(lossy_findings))
+
+
+def _describe_refusal(findings: list[Finding]) -> str:
+    """Return the message for lossy masters. It has all findings of the first one, and the addresses of the others."""
+    first_master, *other_masters = dict.fromkeys(finding.server for finding in findings)
+    sentences = ["RedBroker does not write to a Redis that is known to lose data."]
+    sentences += [f"{finding}." for finding in findings if finding.server == first_master]
+    if other_masters:
+        sentences.append(f"Also fix {', '.join(other_masters)}: `redbroker doctor` shows how.")
+    sentences.append("If the data may be lost, set storage_disposable=true (REDBROKER_STORAGE_DISPOSABLE=true).")
+    return " ".join(sentences)
 
 
 async def _select_lossy(engine: Engine) -> list[Finding]:

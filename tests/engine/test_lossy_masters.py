@@ -1,5 +1,6 @@
 """Processes that write refuse a Redis that is known to lose data, and no other."""
 
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,12 +10,13 @@ import pytest
 import sqlalchemy as sa
 
 from redbroker import Admin, Consumer, KafkaError, Producer, RedBroker, outbox_tables
-from redbroker.engine import startup
+from redbroker.engine import assembly
 from tests.support.clusters import a_cluster, in_step
 from tests.support.command import command, failure, own_process
 from tests.support.rewriting_proxy import proxy_to
 from tests.support.servers import Server, started, wait_until
 from tests.support.waiting import until
+from tests.support.warm_python import WARM
 
 pytestmark = pytest.mark.slow
 
@@ -22,18 +24,38 @@ DURABLE = ("--appendonly", "yes")
 CACHE = (*DURABLE, "--maxmemory-policy", "allkeys-lru")
 NO_FILE = "appendonly is no: .* CONFIG SET appendonly yes .* storage_disposable=true"
 EVICTS = "allkeys-lru: .* CONFIG SET maxmemory-policy noeviction .* storage_disposable=true"
+JOB_IN_OWN_PROCESS = """
+import asyncio, sys, redis
+from redbroker import RedBroker
+
+app = RedBroker(sys.argv[1])
+orders = app.topic("orders", value=str)
+
+@app.queue("work").function(own_process=True, result=True)
+def send_order() -> str:
+    orders.blocking.send("tea")
+    return "sent"
+
+async def main():
+    async with app:
+        redis.Redis.from_url(sys.argv[1]).config_set("maxmemory-policy", "allkeys-lru")
+        job = await send_order.send()
+        print(await job.result())
+
+asyncio.run(main())
+"""
 
 
 @pytest.fixture(autouse=True)
 def default_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.delenv("redbroker_storage_disposable")
     yield
-    startup.ACCEPTED_URLS.clear()
+    assembly.ACCEPTED_URLS.clear()
 
 
 async def start_sender(url: str, **settings: Any) -> None:
     """Start a producer as a new process would."""
-    startup.ACCEPTED_URLS.clear()
+    assembly.ACCEPTED_URLS.clear()
     async with Producer(url, **settings):
         pass
 
@@ -145,6 +167,25 @@ async def test_a_process_that_has_started_goes_on_also_with_a_new_connection() -
         app._host.forget_parent()
         async with app.sending():
             await orders.send("after a fork")
+
+
+async def test_a_web_server_that_has_started_without_redis_waits_for_its_fix(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.app.sending.late_start.GRACE_S", 0.1)
+    with Server() as server:
+        server.kill()
+        app = RedBroker(server.url)
+        async with app.lifespan(None):
+            server.start()
+            await until(lambda: "CONFIG SET appendonly yes" in app.health()["waiting"]["reason"])
+            assert app.health()["healthy"]
+            server.command("CONFIG", "SET", "appendonly", "yes")
+            await until(lambda: app.health()["progressing"])
+
+
+def test_a_job_in_its_own_process_sends_although_redis_has_changed_since_the_start() -> None:
+    with Server(*DURABLE) as server:
+        done = subprocess.run([*WARM, "-c", JOB_IN_OWN_PROCESS, server.url], capture_output=True, text=True, timeout=50)
+    assert done.stdout == "sent\n", done.stderr
 
 
 async def test_a_web_server_with_an_outbox_starts_and_sends_when_redis_is_fixed(
