@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.groups.owed_topics import find_owed_topics
+from redbroker.engine.groups.lag import find_owed_topics
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import gather_results
 

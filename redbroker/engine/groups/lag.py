@@ -35,6 +35,7 @@ from redbroker.engine.groups.offsets import NO_COMMIT, Committed, parse_partitio
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import Bounds, gather_results
 from redbroker.engine.log.survey import Extent, LogSurvey, Reached
+from redbroker.engine.rules.consumer_group import ConsumerGroup
 from redbroker.engine.rules.share_group import ShareGroup
 
 if TYPE_CHECKING:
@@ -266,3 +267,23 @@ def _list_retry_topics(topics: Collection[str], group: str, existing: Container[
 def find_first_unread_offset(committed: Committed, log: Bounds | Extent) -> int:
     """Return the offset where the lag begins: the committed one, limited to the offsets that the log has."""
     return min(max(committed.offset, log.log_start_offset), log.high_watermark)
+
+
+def find_owed_topics(group_lag: GroupLag) -> set[str]:
+    """Return the existing topics that a group still has to handle. One whose lag is unknown is among them."""
+    group = group_lag.group
+    if not isinstance(group, ConsumerGroup):
+        return set()
+    due_topics = set()
+    for partition, lag in group_lag.partitions.items():
+        if isinstance(lag, KafkaError) or lag.not_due not in ("left", "renamed"):
+            due_topics.add(partition.topic)
+    return (due_topics & group.owed_topics) - _find_former_sources(group)
+
+
+def _find_former_sources(group: ConsumerGroup) -> set[str]:
+    """Return the topics that a running stream application no longer reads. Each member subscribes to all sources."""
+    has_stream_member = any(member.label and not member.pattern for member in group.members.values())
+    if not has_stream_member:  # a handler has a pattern, for its retry topics
+        return set()
+    return {topic for topic in group.owed_topics if topic not in group.handlers and not group.is_subscribed(topic)}

@@ -29,8 +29,9 @@ from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.groups.group_list import encode_summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, get_owed_topics, is_subscribed
+from redbroker.engine.groups.lag import find_owed_topics
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
-from redbroker.engine.groups.owed_topics import find_owed_topics, remove_owed_topics
+from redbroker.engine.groups.owed_topics import remove_owed_topics
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.metadata.workers import KEYS_AT_ONCE
 from redbroker.engine.pauses import LONG_S

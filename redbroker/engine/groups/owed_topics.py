@@ -2,38 +2,17 @@
 
 Its members say so when they subscribe (`ConsumerGroup.owed_topics`). That ends when the group is deleted, forgets or
 leaves the topic, or gets another name there, and when another kind of client takes the topic over.
+`lag.find_owed_topics` says which of the stored ones it owes now.
 """
 
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.group_types import get_owed_topics
-from redbroker.engine.rules.consumer_group import ChangeOwedTopics, ConsumerGroup
+from redbroker.engine.rules.consumer_group import ChangeOwedTopics
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
-    from redbroker.engine.groups.lag_types import GroupLag
-
-
-def find_owed_topics(group_lag: GroupLag) -> set[str]:
-    """Return the existing topics that a group still has to handle. One whose lag is unknown is among them."""
-    group = group_lag.group
-    if not isinstance(group, ConsumerGroup):
-        return set()
-    due_topics = set()
-    for partition, lag in group_lag.partitions.items():
-        if isinstance(lag, KafkaError) or lag.not_due not in ("left", "renamed"):
-            due_topics.add(partition.topic)
-    return (due_topics & group.owed_topics) - _find_former_sources(group)
-
-
-def _find_former_sources(group: ConsumerGroup) -> set[str]:
-    """Return the topics that a running stream application no longer reads. Each member subscribes to all sources."""
-    has_stream_member = any(member.label and not member.pattern for member in group.members.values())
-    if not has_stream_member:  # a handler has a pattern, for its retry topics
-        return set()
-    return {topic for topic in group.owed_topics if topic not in group.handlers and not group.is_subscribed(topic)}
 
 
 async def add_owed_topics(groups: Groups, name: str, topics: Collection[str]) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.finished_repairs import find_finished_end
-from redbroker.engine.groups.owed_topics import find_owed_topics
+from redbroker.engine.groups.lag import find_owed_topics
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.rules.group_position import GroupPosition
 from redbroker.engine.shares.shares import AT_ONCE

@@ -1,5 +1,6 @@
 """The default retention keeps what handlers and streams have yet to handle, and waits for nobody else."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -11,7 +12,7 @@ from redbroker import Consumer, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
-from redbroker.engine.groups.group_types import get_owed_topics
+from redbroker.engine.groups.group_types import get_owed_topics, is_subscribed
 from redbroker.engine.groups.maintenance import load_status
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.janitor import retention
@@ -21,6 +22,7 @@ from redbroker.engine.log.log import EpochEnd
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.rules import topic_readers
 from tests.support import tiered
+from tests.support.command import own_process
 from tests.support.engines import engine_on
 from tests.support.servers import Server
 from tests.support.unread import DAY_S, commit, join, put, run_handler, stop_handler
@@ -202,3 +204,30 @@ async def test_only_handlers_and_streams_with_a_lasting_name_say_that_they_owe(v
 
         await until(have_all_joined)
         assert {name for name in names if get_owed_topics(await engine.groups.get(name))} == owing
+
+
+async def test_a_stream_owes_its_input_after_a_reset_until_it_runs_without_that_source(
+    engine: Engine, valkey: Server
+) -> None:
+    def build_app(source: str) -> RedBroker:
+        app = RedBroker(valkey.url, application_id="totals")
+        app.topic(source, value=bytes, partitions=1)
+        app.stream(source).to("copies")
+        return app
+
+    async def is_reading(topic: str) -> bool:
+        group = await engine.groups.get("totals")
+        return group is not None and is_subscribed(group, topic)
+
+    async with build_app("orders"):
+        await until(lambda: is_reading("orders"))
+    await engine.topics.reload()
+    topic = engine.topics.all()["orders"]
+    await put(engine, topic, 5, OLD_S)
+    assert await retain(engine, topic) == [0]
+    reset = ("streams", "reset", "totals", "--to", "start", "--yes", "--storage", valkey.url)
+    assert (await asyncio.to_thread(own_process, *reset)).code == 0
+    assert await retain(engine, topic) == [0]
+    async with build_app("refunds"):
+        await until(lambda: is_reading("refunds"))
+        assert await retain(engine, topic) == [5]
