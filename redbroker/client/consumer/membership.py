@@ -100,7 +100,7 @@ class Membership:
         self._ids_to_remove = ids_to_remove
         self._assignor = config.group_remote_assignor or default_assignor
         self._label = label
-        # Only handlers and streams have a label. Nobody comes back for the records of a name that was generated.
+        # Only handlers and streams have a label. No process comes back for the records of a generated name.
         self._owes_topics = label is not None and not is_generated(self.group, pid=label.pid)
         self.member_id = str(uuid4())
         self.epoch = 0  # 0: not a member yet, so the next heartbeat joins

@@ -1,7 +1,7 @@
 """Finds the records that are still owed. The default retention by age deletes none of them.
 
 A record is owed while a group of handlers or a stream application has yet to handle it (`groups/owed_topics.py`). A
-retention that somebody has set may be a duty to erase, so nothing is owed there.
+retention that a user has set may be a duty to erase, so nothing is owed there.
 """
 
 from collections.abc import Mapping

@@ -124,11 +124,11 @@ class Configs:
 
     @property
     def has_retention(self) -> bool:
-        """Whether somebody has set the retention time of the cluster, as log.retention.ms or a synonym."""
+        """Whether a user has set the retention time of the cluster, as log.retention.ms or a synonym."""
         return any(synonym.name in self.broker for synonym in TOPIC_CONFIGS["retention.ms"].synonyms)
 
     def has_default_retention(self, topic: Topic) -> bool:
-        """Return whether nobody has set the age at which a topic's records are deleted. Then owed records stay."""
+        """Return whether no user has set the age at which a topic's records are deleted. Then owed records stay."""
         return "retention.ms" not in topic.configs and not self.has_retention
 
     def groups(self) -> list[str]:

@@ -550,7 +550,7 @@ class Recovery:
         script_keys = (keys.state, keys.head, keys.sessions, keys.beats, keys.assignment, keys.wake)
         changes = orjson.dumps({"head": build_head(group), **dict.fromkeys(MEMBER_CHANGES, ())})
         missing_version = "0"
-        args = (missing_version, RECOVERY, pack(group, {}), 0, 0, changes)  # it wakes nobody, and has no deadline
+        args = (missing_version, RECOVERY, pack(group, {}), 0, 0, changes)  # no wake-up, and no deadline
         await self._storage.run(script("swap_group"), script_keys, args)
 
     def _clamp_commit(self, partition_name: str, entry: bytes, report: Recovered) -> bytes:

@@ -1,4 +1,4 @@
-"""The default retention keeps what handlers and streams have yet to handle, and waits for nobody else."""
+"""The default retention keeps what handlers and streams have yet to handle, and waits for no other reader."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -5,7 +5,7 @@
 
 A compaction copies the younger jobs. So it waits until it deletes as many. A batch with an unfinished job stays whole.
 
-Another group that has not read finished jobs holds them back, at most for the retention of the cluster. If nobody has
+Another group that has not read finished jobs holds them back, at most for the retention of the cluster. If no user has
 set that, handlers and streams hold them back without a limit (`engine/janitor/owed.py`).
 
 Finished requests are trimmed after a minute, unless an ordinary job is before them.
