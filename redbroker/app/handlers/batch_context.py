@@ -1,7 +1,6 @@
 """The context of a batch handler: its records, which of them have failed, and a method to send."""
 
 import asyncio
-import logging
 import threading
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from contextvars import ContextVar
@@ -18,8 +17,6 @@ from redbroker.client.failure_headers import History, find_earlier_attempts
 from redbroker.client.types import ConsumerRecord, Sent
 
 __all__ = ["CURRENT_BLOCK", "BatchContext", "BatchRecord"]
-
-log = logging.getLogger(__name__)
 
 FAILED_TOO_LATE = (
     "The handler has ended, so it is too late for a record to fail. Fix: await each task before the handler returns."
@@ -50,8 +47,8 @@ class BatchRecord:
     """One attempt at one record of a batch: its key, headers and origin, and the means to fail only this record.
 
     An exception in `with` fails only this record, and the handler continues after the block. With `exactly_once`, what
-    the block sends is stored only if this record does not fail. Do not nest the blocks of several records: an exception
-    fails only the innermost one, and a warning says so.
+    the block sends is stored only if this record does not fail. If the blocks of several records are nested, an
+    exception fails them all.
 
         for order, record in zip(orders, ctx.records):
             with record:
@@ -140,28 +137,21 @@ class BatchRecord:
         if self._has_call_ended or not isinstance(error, Exception):
             return False
         self.fail(error)
-        if self._is_in_block_of_other_record():
-            log.warning(
-                "Group %r: an exception in nested `with record:` blocks fails only the innermost record, %s:%d:%d. The"
-                " others count as handled, although their work may not be done. Fix: open one block at a time. To fail"
-                " all records, raise outside of the blocks.",
-                self._group,
-                self.record.topic,
-                self.record.partition,
-                self.record.offset,
-            )
+        for record in _list_open_records():  # the exception may have cut their work short, too
+            record.fail(error)
         return True
 
-    def _is_in_block_of_other_record(self) -> bool:
-        """Return whether this task or thread has opened the block of another record, and is still in it."""
-        owner = _get_task_or_thread()
-        block = CURRENT_BLOCK.get()
-        # A task inherits the blocks of the one that has started it, but its exceptions do not pass through them.
-        while block is not None and block.owner is owner:
-            if block.record is not self:
-                return True
-            block = block.outer
-        return False
+
+def _list_open_records() -> list[BatchRecord]:
+    """Return the records whose blocks this task or thread has opened, and is still in."""
+    owner = _get_task_or_thread()
+    block = CURRENT_BLOCK.get()
+    records = []
+    # A task inherits the blocks of the one that has started it, but its exceptions do not pass through them.
+    while block is not None and block.owner is owner:
+        records.append(block.record)
+        block = block.outer
+    return records
 
 
 def begin_records(batch: Iterable[Decoded], topic: str, group: str, failed_keys: FailedKeys) -> tuple[BatchRecord, ...]:

@@ -67,11 +67,9 @@ async def test_only_the_named_records_are_retried(caplog: pytest.LogCaptureFixtu
 
 
 @pytest.mark.parametrize(
-    ("shape", "warning_count"), [("nested", 1), ("nested in a thread", 1), ("gathered", 0), ("task in a block", 0)]
+    ("shape", "failed_count"), [("nested", 3), ("nested in a thread", 3), ("gathered", 1), ("task in a block", 1)]
 )
-async def test_an_exception_in_nested_blocks_fails_one_record_with_a_warning(
-    caplog: pytest.LogCaptureFixture, shape: str, warning_count: int
-) -> None:
+async def test_an_exception_fails_the_records_of_all_blocks_that_it_is_raised_in(shape: str, failed_count: int) -> None:
     app = RedBroker(NOWHERE)
 
     def fail_in_all_blocks(numbers: list[int], ctx: BatchContext) -> None:
@@ -100,9 +98,8 @@ async def test_an_exception_in_nested_blocks_fails_one_record_with_a_warning(
     subscribe(fail_in_all_blocks if shape == "nested in a thread" else handle)
     async with app.test() as t:
         await send_all(t, 3)
-        assert [dead.key for dead in await t.records("dead")] == [b"k2"]
-        assert app.health()["subscriptions"][0]["handled"] == 2
-    assert caplog.text.count("Group 'g': an exception in nested `with record:` blocks") == warning_count
+        assert [dead.key for dead in await t.records("dead")] == [b"k0", b"k1", b"k2"][-failed_count:]
+        assert app.health()["subscriptions"][0]["handled"] == 3 - failed_count
 
 
 async def test_an_exception_or_a_timeout_fails_each_record_that_has_no_error_of_its_own() -> None:
