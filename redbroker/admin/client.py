@@ -221,15 +221,20 @@ class Admin:
         """Raise the number of partitions of a topic to `to`. Afterwards, keys may go to other partitions than before.
 
         Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION, or with INVALID_PARTITIONS if the topic has as many or
-        more. It needs `force` if a stream application has state for the topic: that application cannot start until it
-        is reset. Raises TypeError if `to` is not a whole number.
+        more. Raises TypeError if `to` is not a whole number.
+
+        It needs `force` while a handler or stream has yet to handle records with keys, or delayed events wait: newer
+        records of their keys could overtake them. It also does if a stream application has state for the topic, which
+        then cannot start until it is reset.
         """
+        from redbroker.admin import partitions  # it can read records, which few other calls need
+
         to = check_whole_number("to", to)
         async with self._use_cluster() as cluster:
             await find_topic(cluster, name)
             warnings = await describe_effects(cluster, "add partitions", name)
             with _log_on_success(warnings):
-                await topics.add_partitions(cluster, name, to, force=force)
+                await partitions.add_partitions(cluster, name, to, force=force)
 
     async def configs(self, name: str, *, defaults: bool = False) -> dict[str, str | None]:
         """Return the configs that are set on this topic or on all topics. With `defaults`, return every config.

@@ -123,7 +123,7 @@ async def describe_delayed_events(cluster: Cluster, name: str, fate: str) -> lis
 
 async def load_deletion_warnings(cluster: Cluster, name: str) -> list[str]:
     """Return a sentence for each stream application that reads a topic, and one for all that the caller may not see."""
-    reader_ids = [reader["id"] for reader in await _load_readers(cluster, name)]
+    reader_ids = [reader["id"] for reader in await load_readers(cluster, name)]
     warnings = [
         f"The stream application {reader_id} reads {name}." for reader_id in reader_ids if reader_id is not None
     ]
@@ -132,7 +132,7 @@ async def load_deletion_warnings(cluster: Cluster, name: str) -> list[str]:
     return warnings
 
 
-async def _load_readers(cluster: Cluster, name: str) -> list[TopicReader]:
+async def load_readers(cluster: Cluster, name: str) -> list[TopicReader]:
     """Return the stream applications that read a topic. Those that the caller may not see have the id None."""
     readers = await cluster.load_report(catalog.TOPIC_APPLICATIONS, name)
     for reader in readers:
@@ -196,35 +196,6 @@ async def alter_configs(
         if config not in topic.configs:
             check_topic_config(config)
     return await cluster.alter_configs(name, without_units(put), unset, validate_only=dry_run)
-
-
-async def add_partitions(cluster: Cluster, name: str, to: int, *, dry_run: bool = False, force: bool = False) -> int:
-    """Increase the number of partitions of a topic to `to`, and return the number that it had before.
-
-    Unless `force` is set, raise `RefusedError` if a stream application has state for its partitions, because keys would
-    move to other partitions.
-    """
-    cluster.caller.require_change(Permission.ALTER_TOPIC, name)
-    topic = await find_topic(cluster, name)
-    if to > topic.partitions and not force:
-        await _require_no_stream_state(cluster, name)
-    await cluster.add_partitions(name, to, validate_only=dry_run)
-    return topic.partitions
-
-
-async def _require_no_stream_state(cluster: Cluster, name: str) -> None:
-    """Raise `RefusedError` if a stream application has state for the partitions of a topic."""
-    for reader in await _load_readers(cluster, name):
-        if not reader["has_state"]:
-            continue
-        application = reader["id"]
-        if application is None:
-            raise RefusedError(f"a stream application that you may not see has state for the partitions of {name}")
-        raise RefusedError(
-            f"the stream application {application} has state for the partitions of {name}, and keys would move to"
-            f" others; fix: `redbroker streams reset {application}`, or `streams delete {application}`. Old records"
-            " stay where they are, so an app that reads them again needs .repartition()"
-        )
 
 
 def require_deletable_records(topic: Topic) -> None:

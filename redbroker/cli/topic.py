@@ -320,15 +320,24 @@ def add_partitions(
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     dry_run: DryRunOption = False,
+    force: Annotated[bool, typer.Option("--force", help="Add them also if a key can lose its order.")] = False,
 ) -> None:
-    """Increase the number of partitions. New records of a key may then go to another partition than the old ones."""
+    """Increase the number of partitions. New records of a key may then go to another partition than the old ones.
 
-    from redbroker.admin.effects import EVENTS_KEEP_PARTITION
+    So it is refused while handlers or streams have yet to handle records with keys, or delayed events wait.
+    """
+
+    from redbroker.admin import partitions
+    from redbroker.admin.cluster import RefusedError
+    from redbroker.admin.effects import describe_effects
 
     async def grow_topic(cluster: Cluster) -> None:
-        await find_topic(cluster, name)
-        print_warnings(await admin.describe_delayed_events(cluster, name, EVENTS_KEEP_PARTITION))
-        count_before = await admin.add_partitions(cluster, name, to, dry_run=dry_run)
+        try:
+            count_before = await partitions.add_partitions(cluster, name, to, dry_run=dry_run, force=force)
+        except RefusedError as refusal:
+            raise partitions.add_force_hint(refusal, name, to) from None
+        if force:
+            print_warnings(await describe_effects(cluster, "add partitions", name))
         verb = "would grow" if dry_run else "grew"
         print_result(output, f"{verb} {name} from {count_before} to {to} partitions", {"topic": name, "partitions": to})
 

@@ -112,7 +112,10 @@ def test_describe_and_memory_show_them_only_where_they_are() -> None:
 def test_each_change_says_what_becomes_of_them() -> None:
     has_one = "warning: orders has 1 delayed event. Delayed events"
     assert f"{has_one} stay, and still arrive" in command("topic", "trim", "orders", "--before", "end", "--yes").err
-    assert f"{has_one} stay in their partition" in command("topic", "add-partitions", "orders", "--to", "4").err
+    growth = ("topic", "add-partitions", "orders", "--to", "4")
+    refusal = command(*growth)
+    assert refusal.code and "`redbroker topic add-partitions orders --to 4 --force`" in refusal.err
+    assert f"{has_one} stay in their partition" in command(*growth, "--force").err
     assert f"{has_one} are not copied" in command("topic", "copy", "orders", "copy").err
     assert as_json("topic", "copy", "orders", "second", "--dry-run")["delayed_events_not_copied"] == 1
     assert f"{has_one} are deleted" in command("topic", "delete", "orders", "--dry-run").err
@@ -144,7 +147,10 @@ def test_the_console_shows_them_to_those_who_may_see_them(valkey: Server) -> Non
         assert re.search(r"orders delayed event due in (29|30) d", text_of(root.get("/trace?value=order-7")))
         assert "payment overdue" not in ann.get("/trace?value=order-7").text
         assert "delayed events orders" in text_of(root.get("/memory"))
-        assert text_of(root.get("/topics/orders/change")).count("orders has 1 delayed event.") == 2
+        assert text_of(root.get("/topics/orders/change")).count("orders has 1 delayed event.") == 1
+        refusal = text_of(root.post("/topics/orders/partitions", count="9"))
+        assert "orders has 1 delayed event. Keys would move" in refusal
+        assert "redbroker topic add-partitions orders --to 9 --force" in refusal
 
 
 @pytest.mark.slow

@@ -59,6 +59,8 @@ class OnKafka(ThroughEngine):
         result: object
         if report in (catalog.TOPIC_APPLICATIONS, catalog.TOPIC_WORK, catalog.TOPIC_DELAYED_EVENTS):
             result = []  # Kafka has no stream applications, queues or delayed events of RedBroker
+        elif report.name == catalog.TOPIC_UNHANDLED.name:
+            result = []  # Kafka does not know which groups have handlers
         elif report.name == catalog.GROUP_SKIPPED.name:
             result = build_ledger_rows(await self.engine.offsets.fetch(name), ReportRequest(name))
         elif report.name == catalog.GROUP_DONE.name:

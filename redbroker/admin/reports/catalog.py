@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.skipped import LedgerRow
     from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
     from redbroker.admin.reports.transactions import AbortableTransaction, TransactionRow, TransactionSnapshot
+    from redbroker.admin.reports.unhandled import UnhandledRow
     from redbroker.admin.reports.work import WorkRow
     from redbroker.engine.groups.renames import Rename
 
@@ -51,6 +52,8 @@ TOPIC_MARKS: Report[list[list[str]]] = Report("topic.marks")
 TOPIC_PARTITIONS: Report[list[PartitionState]] = Report("topic.partitions")
 TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
 """The offsets of the closed dead letters of each partition."""
+TOPIC_UNHANDLED: Report[list[UnhandledRow]] = Report("topic.unhandled")
+"""The groups of handlers and the stream applications that are behind in the topic."""
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
 ALL_TOPICS_DELAYED_EVENTS: Report[DelayedMatches] = Report("topics.delayed_events")
 """The delayed events that contain one of the option `needles`."""

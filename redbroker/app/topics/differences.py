@@ -25,8 +25,7 @@ SET_CONFIGS = "redbroker topic config {topic} {options}"
 MORE_PARTITIONS_DECLARED = Advice(
     __name__,
     OTHER_PARTITIONS,
-    fix="declare partitions={existing}. Or, if no stream keeps state by its keys and their order does not matter:"
-    " redbroker topic add-partitions {topic} --to {declared}",
+    fix="declare partitions={existing}. Or add the others: redbroker topic add-partitions {topic} --to {declared}",
 )
 FEWER_PARTITIONS_DECLARED = Advice(
     __name__, OTHER_PARTITIONS, fix="declare partitions={existing}, because partitions cannot be removed"

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin import topics
-from redbroker.admin.effects import EVENTS_KEEP_PARTITION
+from redbroker.admin import partitions, topics
+from redbroker.admin.cluster import RefusedError
 from redbroker.admin.positions import Position
 from redbroker.admin.topic_plans import plan_topic_deletion, plan_trim
 from redbroker.admin.topics import load_all_bounds
@@ -51,8 +51,8 @@ async def show_change_forms(request: Request) -> Response:
         if typed_partition and not re.fullmatch(r"\d{1,9}", typed_partition, re.ASCII):
             raise UsageError(f"{typed_partition!r} is not a partition. Write its number, or nothing for all.")
         position = Position.parse(query["before"].strip())
-        partitions = [int(typed_partition)] if typed_partition else range(topic.partitions)
-        plan = await plan_trim(cluster, topic, position, partitions)
+        numbers = [int(typed_partition)] if typed_partition else range(topic.partitions)
+        plan = await plan_trim(cluster, topic, position, numbers)
     except (KafkaError, UsageError) as error:
         return await render_change_forms(request, failed="messages", error=error)
     # Deleting all messages also removes the delayed jobs of a queue, which the warnings describe. So partitions that
@@ -87,7 +87,6 @@ async def render_change_forms(
         get_http_status(error),
         topic=topic,
         deletion=await plan_topic_deletion(cluster, [topic]),
-        growth_warnings=await topics.describe_delayed_events(cluster, topic.name, EVENTS_KEEP_PARTITION),
         **page_values,
         may_grow=user.may_change(Permission.ALTER_TOPIC, topic.name),
         may_delete=user.may_change(Permission.DELETE_TOPIC, topic.name),
@@ -106,7 +105,10 @@ async def add_partitions(request: Request) -> Response:
     try:
         if not re.fullmatch(r"\d{1,9}", typed_count, re.ASCII):
             raise UsageError(f"{typed_count!r} is not a number of partitions.")
-        await topics.add_partitions(get_cluster(request), topic.name, int(typed_count))
+        await partitions.add_partitions(get_cluster(request), topic.name, int(typed_count))
+    except RefusedError as refusal:
+        hinted_refusal = partitions.add_force_hint(refusal, topic.name, int(typed_count))
+        return await render_change_forms(request, failed="partitions", error=hinted_refusal)
     except (KafkaError, UsageError) as error:
         return await render_change_forms(request, failed="partitions", error=error)
     return RedirectResponse(f"/topics/{topic.name}/partitions", 303)

@@ -81,7 +81,7 @@ class PositionRun(BaseRun):
                 await self._expire(step.amount)
             case "add partitions":
                 self._partitions += int(step.amount)
-                await self._admin.add_partitions(TOPIC, self._partitions)
+                await self._admin.add_partitions(TOPIC, self._partitions, force=True)
                 await asyncio.sleep(1)
             case "fix":
                 self.history.fix_count += 1

@@ -10,6 +10,7 @@ import orjson
 from redbroker import RedBroker
 from redbroker.admin import topics as admin
 from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.partitions import add_partitions
 from redbroker.admin.positions import Position
 from redbroker.app.testing.app_test import AppTest
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
@@ -157,7 +158,7 @@ class Deployments(AppTest):
         command, topic, *options = warning.rpartition("redbroker topic ")[2].split()
         values = options[1::2]
         if command == "add-partitions":
-            await admin.add_partitions(OverRedis(self.engine, ADMIN_EXTENSIONS), topic, int(values[0]), dry_run=False)
+            await add_partitions(OverRedis(self.engine, ADMIN_EXTENSIONS), topic, int(values[0]), dry_run=False)
         else:
             configs = dict(value.split("=") for value in values)
             await admin.alter_configs(OverRedis(self.engine, ADMIN_EXTENSIONS), topic, configs, [])
