@@ -157,7 +157,7 @@ async def test_a_resend_is_refused_if_a_group_that_was_behind_has_handled_a_rese
     valkey: Server, failure_count: int
 ) -> None:
     async def serve(app: RedBroker, group: str, failures: list[Exception]) -> None:
-        @app.topic("orders", value=str, partitions=1).subscribe(group=group, dlq=f"{group}.dlq")
+        @app.topic("orders", value=str, partitions=1).subscribe(group=group, formerly=False, dlq=f"{group}.dlq")
         async def handle(order: str) -> None:
             if failures:
                 raise failures.pop()

@@ -19,11 +19,10 @@ FIRST_PARTITION_COUNT = 4
 async def test_a_renamed_group_handles_an_order() -> None:
     app = RedBroker()
     orders = app.topic("orders", value=dict)
-    [block] = read_blocks("groups.md")
-    await run_blocks(block, names={"orders": orders, "__name__": "groups_page"})
+    await run_blocks(*read_blocks("groups.md"), names={"orders": orders, "__name__": "groups_page"})
     async with app.test() as t:
         await t.send(orders, {"id": 7})
-        assert app.health()["subscriptions"][0]["group"] == "notifications"
+        assert [state["group"] for state in app.health()["subscriptions"]] == ["notifications", "search-v2"]
 
 
 @pytest.fixture

@@ -180,6 +180,7 @@ class Shop:
         subscribe = partial(
             topic.subscribe,
             group=service.group,
+            formerly=False,  # all services have the same name and handlers
             retry=Retry(service.attempts, backoff_s=0.1, keep_order=service.keep_order),
             dlq=service.dlq,
             exactly_once=service.exactly_once,

@@ -8,15 +8,13 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.handlers.start import group_start, new_group
+from redbroker.app.handlers.start import new_group
 from redbroker.engine import Engine
 from redbroker.engine.reports.service_reports import load_reports
 from redbroker.features.jobs.storage.redis_store import RedisStore
-from redbroker.features.streams.app import topics as stream_topics
 from tests.support.apps import instance_of
 from tests.support.gates import Gate
 from tests.support.servers import Server
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -61,12 +59,11 @@ async def test_a_hook_runs_after_that_report_because_it_may_kill_the_process(
         pass
 
 
-@pytest.mark.parametrize(("module", "name"), [(new_group, "_count_offsets"), (group_start, "load_stream_topics")])
 async def test_a_handler_does_not_wait_for_the_log_lines_of_its_start(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, module: Any, name: str
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    gate = Gate(monkeypatch, module, name)
+    gate = Gate(monkeypatch, new_group, "_count_offsets")
     handled = asyncio.Event()
     app = build_handler(valkey.url, handled)
     async with app.sending():
@@ -77,21 +74,6 @@ async def test_a_handler_does_not_wait_for_the_log_lines_of_its_start(
         assert not gate.was_given_up
         gate.is_open.set()
     assert "Group 'billing' is new in orders, and handles up to 1 old record:" in caplog.text
-
-
-async def test_streams_do_not_wait_for_the_check_of_their_name(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    handled = asyncio.Event()
-    streams = RedBroker(valkey.url, application_id="billing")
-    streams.stream("orders").to("copies")
-    async with build_handler(valkey.url, handled) as app:
-        await app.send("orders", 1)
-        await handled.wait()
-        gate = Gate(monkeypatch, stream_topics, "log_if_name_is_shared")
-        async with asyncio.timeout(20), streams:
-            gate.is_open.set()
-            await until(lambda: "The name 'billing' is in use by a group that also reads orders." in caplog.text)
 
 
 async def test_a_duplicate_does_not_wait_for_its_comparison(

@@ -89,8 +89,8 @@ class Declarations:
                 )
         for other in self.subscriptions:
             if other.topic == topic:
-                other.add_other_group(group)
-                subscription.add_other_group(other.group)
+                other.add_other_groups(subscription.group_names)
+                subscription.add_other_groups(other.group_names)
         self.subscriptions.append(subscription)
 
     def check_not_running(self, addition: str, fix: str) -> None:

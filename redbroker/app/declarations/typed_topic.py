@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Unpack, overload
 
 from redbroker.app.declarations.result_keys import describe_key_mismatch
 from redbroker.app.retries import Retry
@@ -308,7 +308,7 @@ class TypedTopic[K = bytes, V = bytes]:
         self,
         *,
         group: str,
-        formerly: str | None = None,
+        formerly: str | Literal[False] | None = None,
         parallel_by_key: int = 1,
         concurrency: int | None = None,
         timeout_s: Duration | None = None,
@@ -337,7 +337,8 @@ class TypedTopic[K = bytes, V = bytes]:
         group            the consumer group. Its processes share the partitions; each group gets every record
         formerly         the last name of the group, after you have changed `group`. It takes over the offsets, retries,
                          dead letters and inbox rows of that name, as soon as no process reads this topic under it.
-                         See docs/guides/groups.md
+                         Without it, a renamed group does not start. False: the group is meant as a new one, as for a
+                         rebuild. See docs/guides/groups.md
         parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order,
                          except for keys that wait
         concurrency      handlers that run at once over all partitions of this process. Default: 16, or

@@ -41,7 +41,7 @@ class CommonOptions(TypedDict, total=False):
     because they change the type of the handler, so the overloads of `subscribe` name them.
     """
 
-    formerly: str | None
+    formerly: str | Literal[False] | None
     parallel_by_key: int
     concurrency: int | None
     timeout_s: Duration | None
@@ -87,7 +87,7 @@ class Subscription:
         self.reserved_group: str | None = None
         """The former name, while it may continue after a rollback. An inbox then records events for it, too."""
         self.other_groups: list[str] = []
-        """The other groups with which the app reads the topic."""
+        """The other groups with which the app reads the topic, and their former names."""
         self.handler = handler
         self.options = options
         self.settings = settings
@@ -115,9 +115,9 @@ class Subscription:
         self.earlier_groups = names
         self.reserved_group = self.formerly if is_former_reserved else None
 
-    def add_other_group(self, group: str) -> None:
-        """Note that the app reads the topic with this group, too. So that name is no earlier one of this group."""
-        self.other_groups.append(group)
+    def add_other_groups(self, names: list[str]) -> None:
+        """Note the names of another group with which the app reads the topic. They are no earlier ones of this one."""
+        self.other_groups += names
 
     def _check_undecodable(self) -> None:
         """Raise if `undecodable` is no known policy."""
@@ -130,7 +130,8 @@ class Subscription:
         if not isinstance(self.group, str):
             raise TypeError(f'group = {self.group!r} is wrong: it is a string, as in group="billing".')
         check_group_id(self.group)
-        if (formerly := self.options["formerly"]) is not None:
+        formerly = self.options["formerly"]
+        if formerly is not None and formerly is not False:
             if not isinstance(formerly, str):
                 raise TypeError(f'formerly = {formerly!r} is wrong: it is the last name, as in formerly="billing".')
             check_group_id(formerly)
@@ -268,8 +269,13 @@ class Subscription:
     @property
     def formerly(self) -> str | None:
         """The last name of the group, if it has had another one."""
-        formerly = self.options["formerly"]
+        formerly = self.options["formerly"] or None
         return None if formerly == self.group else formerly  # they are equal if a setting chooses the name
+
+    @property
+    def is_meant_as_new(self) -> bool:
+        """Whether the program says that the group continues no other one, with `formerly=False`."""
+        return self.options["formerly"] is False
 
     @property
     def group_names(self) -> list[str]:

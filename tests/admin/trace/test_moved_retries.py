@@ -34,7 +34,9 @@ class Shop:
         app = RedBroker(self._url)
         retry = Retry(2, backoff_s=200, on=(ValueError,), keep_order=False)
 
-        @app.topic("orders", value=str, partitions=1).subscribe(group=group, retry=retry, dlq="orders.dlq")
+        orders_topic = app.topic("orders", value=str, partitions=1)
+
+        @orders_topic.subscribe(group=group, formerly=False, retry=retry, dlq="orders.dlq")
         async def bill(order: str) -> None:
             if error:
                 raise error
@@ -65,13 +67,10 @@ async def shop(valkey: Server) -> AsyncIterator[Shop]:
 
 
 @pytest.mark.parametrize("seconds", [10, 120])  # after a minute, the old group has deleted the retry that it has passed
-async def test_a_rollback_is_done_only_when_the_retries_are_back(
-    shop: Shop, seconds: int, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_rollback_is_done_only_when_the_retries_are_back(shop: Shop, seconds: int) -> None:
     await shop.serve("old", "tea", error=ValueError)
     await shop.rename("old", "new")
     await shop.serve("old", seconds=seconds)
-    assert "redbroker group rename new old --retries-only" in caplog.text
     assert await shop.load_states("tea") == {"new": "retrying", "old": "unknown"}
     assert (await trace(shop.cluster, "tea")).lines[0].outcomes[1].detail == MOVED_RETRY
 

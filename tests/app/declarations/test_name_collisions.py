@@ -7,6 +7,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.base.errors import KafkaError
+from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -68,6 +69,23 @@ async def test_the_second_service_says_so(
         async with shop.build({second: "invoices"}) as corrected:
             await shop.check_work(corrected, second)
         await shop.check_work(running, first)
+
+
+@pytest.mark.parametrize(("first", "second"), [("group", "stream"), ("stream", "group")])
+async def test_the_second_reader_of_a_topic_starts_only_when_the_first_has_stopped(
+    valkey: Server, first: str, second: str
+) -> None:
+    shop = Shop(valkey.url)
+    successor = shop.build({second: "billing"})
+    async with shop.build({first: "billing"}) as running:
+        await shop.check_work(running, first)
+        with pytest.raises(KafkaError, match="stop that one first"):
+            async with successor:
+                await until(lambda: successor.health()["failure"])
+                raise instance_of(successor).failure or AssertionError
+    assert shop.working == {first}
+    async with successor:
+        await shop.check_work(successor, second)
 
 
 async def test_a_group_and_streams_with_other_topics_can_share_a_name(

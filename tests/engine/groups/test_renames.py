@@ -1,6 +1,7 @@
 """Inboxes, repairs and traces follow a rename, until the old name runs again."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -44,26 +45,28 @@ async def test_renames_lead_to_the_newest_name_while_that_group_exists(valkey: S
         assert await load_new_names(connection) == {}
 
 
-async def test_a_service_with_the_old_name_is_warned_and_ends_the_rename(
-    valkey: Server, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("formerly", [False, "new"])
+async def test_a_service_with_the_old_name_is_refused_until_it_says_what_it_means(
+    valkey: Server, formerly: Any
 ) -> None:
-    app = RedBroker(valkey.url)
-    orders = app.topic("orders", value=str, partitions=1)
-    handled = []
+    handled: list[str] = []
 
-    @orders.subscribe(group="old")
-    async def handle(value: str) -> None:
-        handled.append(value)
+    def build_app(**options: Any) -> RedBroker:
+        app = RedBroker(valkey.url)
+        app.topic("orders", value=str, partitions=1).subscribe(group="old", **options)(handled.append)
+        return app
 
     async with Connection(valkey.url) as connection:
         cluster = await create_group(connection, "old")
         await rename(connection, "old", "new")
-        async with app:
-            await orders.send("x")
+        async with build_app() as app:
+            await app.send("orders", "x")
+            await until(lambda: f"formerly={formerly!r}" in str(app.health()["failure"]))
+        assert (handled, await load_new_names(connection)) == ([], {"old": "new"})
+        async with build_app(formerly=formerly):
             await until(lambda: handled)
             await asyncio.sleep(1)
-        assert "Group 'old' was renamed to 'new'" in caplog.text
-        assert await load_new_names(connection) == {}
+        assert await load_new_names(connection) == ({"new": "old"} if formerly else {})
         await delete_groups(cluster, ["old"])
         assert await load_new_names(connection) == {}
 
@@ -84,7 +87,7 @@ async def test_a_service_that_handles_nothing_ends_the_rename_for_good(valkey: S
     async def run_service() -> None:
         app = RedBroker(valkey.url)
 
-        @app.topic("orders", value=str, partitions=1).subscribe(group="old")
+        @app.topic("orders", value=str, partitions=1).subscribe(group="old", formerly=False)
         async def handle(value: str) -> None: ...
 
         async with app:

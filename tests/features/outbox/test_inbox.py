@@ -412,7 +412,7 @@ async def test_an_event_is_known_after_a_rename_of_its_group(valkey: Server, url
         orders = app.topic("orders", value=str, partitions=1)
         answers = []
 
-        @orders.subscribe(group=group)
+        @orders.subscribe(group=group, formerly=False)
         async def handle(value: str, ctx: Context) -> None:
             async with engine.begin() as db:
                 answers.append(await inbox.is_new(db, ctx))

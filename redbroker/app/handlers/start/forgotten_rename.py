@@ -1,9 +1,6 @@
-"""Finds out whether a group is new in a topic that the same handler of the same service has read under another name."""
+"""Refuses a group that is new in a topic which the same handler of the same service has read under another name."""
 
-import logging
-import os
 import re
-import socket
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import ReportRequest, catalog
@@ -17,56 +14,53 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.rules.member_label import MemberLabel
 
-log = logging.getLogger(__name__)
 
-ORDINAL = re.compile(r"(?<![v0-9])[0-9]+")
-"""A number that is no version."""
+async def refuse_forgotten_rename(engine: ClientEngine, subscription: Subscription, label: MemberLabel) -> None:
+    """Raise INVALID_REQUEST if a new group seems to be a renamed one. Raises retriable errors, too.
 
-
-async def check_for_rename(engine: ClientEngine, subscription: Subscription, label: MemberLabel) -> None:
-    """Log a warning if a new group seems to be a renamed one. Raises retriable errors.
-
-    Raises INVALID_REQUEST instead if the group has `formerly`: it is meant to continue, but has found no offsets.
+    Call it before the group is joined. It stores nothing, so each further start is refused as well.
     """
     group = subscription.group
     topic = subscription.topic.name
-    if is_generated(group, pid=os.getpid()):  # each process has a new group on purpose
-        return
     request = ReportRequest(group, options={"topic": topic, "service": label.service, "handler": label.handler})
     # The groups under which the same handler of the same service has read the topic.
     old_names = await load_names(engine, catalog.GROUP_NAMESAKES, load_namesakes, request)
     old_names = [name for name in old_names if name not in subscription.other_groups]  # this app still uses those
-    # Names such as `cache-1` and `cache-2` give each process all events on purpose, and are no rename. That cannot be
-    # the purpose with the option `inbox`, which is there to handle each event only once.
-    if subscription.options["inbox"] is None:
-        old_names = [name for name in old_names if not are_per_process_names(name, group, host=socket.gethostname())]
-    if old_names and subscription.formerly is not None:
-        raise KafkaError(
-            ErrorCode.INVALID_REQUEST,
-            f"formerly = {subscription.formerly!r} is wrong: that group has no offsets in {topic}. The handler"
-            f" {label.handler} of the service {label.service} has read this topic as the group"
-            f" {' and '.join(map(repr, old_names))}. Fix: write formerly={old_names[0]!r}, or remove formerly if"
-            f" {group!r} is meant as a new group.",
-        )
+    # Names such as `cache-HOST` give each process all events on purpose, and are no rename. That cannot be the purpose
+    # with the option `inbox`, which is there to handle each event only once.
+    prefix = find_process_prefix(group, host=label.host, pid=label.pid)
+    if prefix is not None and subscription.options["inbox"] is None:
+        old_names = [name for name in old_names if not name.startswith(prefix)]
     if old_names:
-        log.warning(
-            "Group %r is new in %s, but the handler %s of the service %s has read this topic as the group %s. The new"
-            " group does not continue there: it can handle the same records again, also with an inbox. If this is a"
-            " rename, stop the service now, and add formerly=%s beside the name of the group. If it is meant as a new"
-            " group, there is nothing to do, and this warning ends with its first commit.",
-            group,
-            topic,
-            label.handler,
-            label.service,
-            " and ".join(map(repr, old_names)),
-            repr(old_names[0]) if len(old_names) == 1 else '"ITS_LAST_NAME"',
-        )
+        raise KafkaError(ErrorCode.INVALID_REQUEST, _describe_refusal(subscription, label, old_names))
 
 
-def are_per_process_names(other: str, own: str, *, host: str) -> bool:
-    """Return whether two names seem to be those of two processes: they differ in a number, or in the host."""
+def find_process_prefix(group: str, *, host: str, pid: int) -> str | None:
+    """Return what stands before the host, process id or random word in a name, or None if it has none of these.
+
+    Such a name seems to be made for one process, and those of the other processes begin in the same way.
+    """
+    words = re.finditer(r"[A-Za-z0-9]+", group)
+    starts = [word.start() for word in words if is_generated(word[0], pid=pid)]
     short_host = host.partition(".")[0]
-    prefix, found_host, _ = own.partition(short_host)
-    differs_in_host = bool(found_host) and short_host not in other and other.startswith(prefix)
-    differs_in_number = ORDINAL.sub("#", other) == ORDINAL.sub("#", own)
-    return differs_in_host or differs_in_number
+    is_one_of_many = re.search(r"[0-9]", short_host) is not None  # the host `billing` may be named after its service
+    if is_one_of_many and short_host in group:
+        starts.append(group.index(short_host))
+    return group[: min(starts)] if starts else None
+
+
+def _describe_refusal(subscription: Subscription, label: MemberLabel, old_names: list[str]) -> str:
+    """Say why the group does not start, and what to write for a rename and for a new group."""
+    group = subscription.group
+    topic = subscription.topic.name
+    if subscription.formerly is None:
+        problem = f"Group {group!r} does not start: it is new in {topic}, so it would repeat or skip records."
+    else:
+        problem = f"formerly = {subscription.formerly!r} is wrong: that group has no offsets in {topic}."
+    last_name = repr(old_names[0]) if len(old_names) == 1 else '"ITS_LAST_NAME"'
+    return (
+        f"{problem} The handler {label.handler} of the service {label.service} has read this topic as the group"
+        f" {' and '.join(map(repr, old_names))}. Fix: to continue there, write formerly={last_name} beside the name of"
+        f" the group. If {group!r} is meant as a new group, as for a rebuild or in another service, write"
+        " formerly=False."
+    )

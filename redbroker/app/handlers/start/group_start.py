@@ -1,4 +1,4 @@
-"""What a subscription does about the name of its group before it joins: it takes over a former one, or warns."""
+"""What a subscription does about the name of its group before it joins: it takes over a former one, or refuses."""
 
 import contextlib
 import logging
@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.reports import ReportRequest, catalog
 from redbroker.admin.reports.namesakes import load_stream_topics
-from redbroker.app.calls.shared_name import describe_shared_name
+from redbroker.app.calls.shared_name import build_shared_name_error
 from redbroker.app.handlers.reports import load_names
-from redbroker.app.handlers.start.forgotten_rename import check_for_rename
+from redbroker.app.handlers.start.forgotten_rename import refuse_forgotten_rename
 from redbroker.app.handlers.start.new_group import is_group_new, log_old_records
 from redbroker.app.handlers.start.renamed_group import HIDDEN_NAME, OtherNames, load_other_names
 from redbroker.app.handlers.start.rollback import Rollback
@@ -53,7 +53,7 @@ class GroupStart:
 
     @contextlib.asynccontextmanager
     async def prepare(self) -> AsyncIterator[None]:
-        """Wait until the group may begin, and warn if its name seems wrong. It joins and leaves within the block.
+        """Wait until the group may begin, and raise if its name seems wrong. It joins and leaves within the block.
 
         With `formerly=`, it first takes over the work of its old name. That name is then reserved: it cannot read the
         topic until the block ends.
@@ -64,7 +64,7 @@ class GroupStart:
             names = await self._repeat_until_answered(self._load_other_names)
             self._subscription.set_earlier_groups(names.earlier, is_former_reserved=is_reserved)
             self._linked_names = names.linked  # their work is taken back later, as after the rollback of a rename
-            self._connection._bookkeeping.add(self._log_if_shared)  # it runs in the background
+            await self._repeat_until_answered(self._refuse_shared_name)
             await self._repeat_until_answered(self._check_if_new)
             yield
 
@@ -134,17 +134,14 @@ class GroupStart:
         A linked name that is no earlier one is a newer one. Log that the group waits until that one has stopped.
         """
         subscription = self._subscription
-        names = await load_other_names(self._engine, subscription.topic.name, subscription.group, subscription.formerly)
+        names = await load_other_names(self._engine, subscription)
         linked_names = [name for name in names.linked if name not in subscription.other_groups]
         for name in set(linked_names) - {HIDDEN_NAME, *names.earlier}:  # hidden: this login may not see the name
             log.info("Group %r was renamed to %r, and continues when that group has stopped.", subscription.group, name)
         return OtherNames(earlier=names.earlier, linked=linked_names)
 
     async def _check_if_new(self) -> None:
-        """If the group has no offsets in the topic, warn if it seems renamed, and log how many old records it handles.
-
-        Raises instead of the warning if it has `formerly`, which must then be the wrong name.
-        """
+        """If the group has no offsets in the topic, raise if it seems renamed, or log how many records it gets."""
         subscription = self._subscription
         topic = subscription.topic.name
         config = self._consumer.config
@@ -156,13 +153,14 @@ class GroupStart:
             return
         if not await is_group_new(self._engine, topic, subscription.group):
             return
-        await check_for_rename(self._engine, subscription, self._label)
+        if not subscription.is_meant_as_new:
+            await refuse_forgotten_rename(self._engine, subscription, self._label)
         self._connection._bookkeeping.add(partial(log_old_records, self._engine, topic, config, self._clock.now_ms()))
 
-    async def _log_if_shared(self) -> None:
-        """Log an error if a stream application reads the topic under the name of the group."""
+    async def _refuse_shared_name(self) -> None:
+        """Raise INVALID_REQUEST if a running stream application reads the topic under the name of the group."""
         group = self._subscription.group
         topic = self._subscription.topic.name
         request = ReportRequest(group)
         if topic in await load_names(self._engine, catalog.GROUP_STREAM_TOPICS, load_stream_topics, request):
-            log.error("%s", describe_shared_name(group, topic, "a stream application"))
+            raise build_shared_name_error(group, topic, "a stream application")

@@ -4,10 +4,10 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.command_lines import format_command
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
+    from redbroker.app.handlers.subscription import Subscription
     from redbroker.engine.groups.renames import Rename
     from redbroker.engine.interface import ClientEngine
 
@@ -26,8 +26,8 @@ class OtherNames(NamedTuple):
     """Those whose work it takes over although its code does not name them, as after a rollback."""
 
 
-async def load_other_names(engine: ClientEngine, topic: str, group: str, formerly: str | None) -> OtherNames:
-    """Return the other names of a group in a topic. Log a warning if `redbroker group rename` has renamed it.
+async def load_other_names(engine: ClientEngine, subscription: Subscription) -> OtherNames:
+    """Return the other names of a group in a topic. Raise if `redbroker group rename` has renamed it.
 
     `earlier` are those under which it has read the topic. `linked` are those that `formerly=` in another version of the
     code has connected with it: it takes back their work, as after a rollback.
@@ -35,6 +35,9 @@ async def load_other_names(engine: ClientEngine, topic: str, group: str, formerl
     Call this before the group is joined, because a member that joins under an old name ends that rename. Raises
     retriable errors. After any other error, it returns only `formerly`.
     """
+    topic = subscription.topic.name
+    group = subscription.group
+    formerly = subscription.formerly
     declared_names = [] if formerly is None else [formerly]
     try:
         renames = await engine.load_renames()
@@ -51,9 +54,10 @@ async def load_other_names(engine: ClientEngine, topic: str, group: str, formerl
     topic_renames = [rename for rename in renames if rename["topic"] == topic]
     for rename in topic_renames:
         was_renamed_by_command = rename["old"] == group and not rename.get("in_code")  # in code: by `formerly=`
-        # With the new name as its `formerly`, the group takes the work back on purpose.
-        if was_renamed_by_command and rename["new"] not in (group, formerly):
-            _warn_of_old_name(rename)
+        # With the new name as its `formerly`, the group takes the work back. An app with both names wants two groups.
+        is_intended = subscription.is_meant_as_new or rename["new"] in (group, formerly, *subscription.other_groups)
+        if was_renamed_by_command and not is_intended:
+            raise _build_old_name_error(rename)
     stored_names = [rename["old"] for rename in topic_renames if rename["new"] == group]
     return OtherNames(
         earlier=[name for name in dict.fromkeys([*declared_names, *stored_names]) if name != group],
@@ -74,16 +78,12 @@ def list_linked_names(renames: Iterable[Rename], topic: str, group: str) -> list
     return sorted(names - {group})
 
 
-def _warn_of_old_name(rename: Rename) -> None:
-    """Log that a service has started with a name that `redbroker group rename` has replaced."""
-    group = rename["old"]
-    new_name = rename["new"]
-    log.warning(
-        "Group %r was renamed to %s, which continues its work in %s. This service ends the rename, and both groups"
-        " handle each record. Fix: stop it, and start it with the new name. To roll back instead, stop the"
-        " other service, and move its waiting retries back: `%s`.",
-        group,
-        repr(new_name) if new_name else "another group",
-        rename["topic"],
-        format_command("group rename", new_name or "NEW_NAME", group, options=["--retries-only"]),
+def _build_old_name_error(rename: Rename) -> KafkaError:
+    """Return the error for a service that starts with a name that `redbroker group rename` has replaced."""
+    new_name = repr(rename["new"]) if rename["new"] else "NEW_NAME"
+    return KafkaError(
+        ErrorCode.INVALID_REQUEST,
+        f"Group {rename['old']!r} does not start: it was renamed, and would repeat what its new name handles in"
+        f" {rename['topic']}. Fix: write group={new_name}. To take the work back, keep the name, and write"
+        f" formerly={new_name}. If both groups are to handle each record, write formerly=False.",
     )

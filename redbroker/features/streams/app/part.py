@@ -1,7 +1,6 @@
 """What the streams do in one run of their app: they prepare their topics, and have one runner."""
 
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.declarations.features import Part
@@ -9,8 +8,9 @@ from redbroker.app.hosting.waiting_health import describe_joining_runner
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.engine.interface import require_redis
 from redbroker.engine.storage_url import is_kafka
+from redbroker.features.streams.app.names import refuse_shared_name
 from redbroker.features.streams.app.runner import StreamRunner
-from redbroker.features.streams.app.topics import create_joined_topics, log_if_name_is_shared, prepare
+from redbroker.features.streams.app.topics import create_joined_topics, prepare
 from redbroker.features.streams.declare.topology import Topology, find_plan
 from redbroker.settings.config import SettingsError
 
@@ -46,12 +46,11 @@ class StreamsPart(Part):
 
     async def after_topics(self, *, only_sends: bool) -> None:
         """Prepare the internal topics and the stored description of the application."""
-        connection = self._instance.connection
-        engine = require_redis(connection.engine)
+        engine = require_redis(self._instance.connection.engine)
         application_id = self._declared.application_id
-        await prepare(engine, application_id, self._topology, only_sends=only_sends)
         if not only_sends:
-            connection._bookkeeping.add(partial(log_if_name_is_shared, engine, application_id, self._topology))
+            await refuse_shared_name(engine, application_id, self._topology)
+        await prepare(engine, application_id, self._topology, only_sends=only_sends)
 
     def list_runner_factories(self) -> list[Callable[[], Runner]]:
         """Return the function that creates the runner of all streams."""

@@ -1,12 +1,10 @@
 """Prepares what the streams of an app need before they run: their stored description, and their topics."""
 
 import contextlib
-import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from redbroker.app.calls.shared_name import describe_shared_name
 from redbroker.app.topics.durability import ensure_as_durable
 from redbroker.app.topics.own_topics import add_missing_configs, add_missing_work_configs, build_dead_letter_configs
 from redbroker.base.advice import Finding
@@ -14,9 +12,9 @@ from redbroker.base.command_lines import continue_message
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.failure_headers import FAILURE_BYTES_MAX
 from redbroker.client.work_topics import READABLE_BYTES, WORK_TOPIC_CONFIGS
-from redbroker.engine.rules.consumer_group import ConsumerGroup
 from redbroker.features.streams.advice.starts import PARTITIONS_KEPT, SENDER_OUTDATED
 from redbroker.features.streams.app.leftovers import check_samples, check_topic_is_drained
+from redbroker.features.streams.app.names import refuse_changed_id
 from redbroker.features.streams.declare.topology import Topology, find_plan, keep_plan
 from redbroker.features.streams.plan.nodes import Node, build_topology_error
 from redbroker.features.streams.plan.plan import Plan
@@ -27,9 +25,6 @@ from redbroker.features.streams.storage.applications import Applications
 if TYPE_CHECKING:
     from redbroker.app.topics.declared import DeclaredTopic
     from redbroker.engine import Engine
-
-
-log = logging.getLogger(__name__)
 
 
 async def create_joined_topics(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:
@@ -80,6 +75,8 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
         partition_counts.update(await _plan_partition_counts(engine, plan))
         warnings[:] = _check_partition_counts(plan, partition_counts)
         plan = adopt_state(plan, previous, partition_counts, warnings.append)
+        if stored is None:
+            await refuse_changed_id(engine, plan.stored)
         for topic, needs_stop in plan.must_be_empty.items():
             await check_topic_is_drained(engine, previous, topic, needs_stop)
         await check_samples(engine, plan, previous, plan.stored)
@@ -98,19 +95,6 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     plan = find_plan(topology)
     await _create_named_topics(engine, plan)
     return plan
-
-
-async def log_if_name_is_shared(engine: Engine, application_id: str, topology: Topology) -> None:
-    """Log an error if a running handler reads a source topic in a group that has the name of the application."""
-    group = await engine.groups.get(application_id)
-    if not isinstance(group, ConsumerGroup):
-        return
-    handled_topics: set[str] = set()
-    for member in group.members.values():
-        if member.pattern:  # a subscription has one for its retry topics
-            handled_topics.update(member.topics)
-    for topic in sorted(handled_topics & topology.sources.keys()):
-        log.error("%s", describe_shared_name(application_id, topic, "a group"))
 
 
 def follow_deployment(topology: Topology, stored: Application) -> None:

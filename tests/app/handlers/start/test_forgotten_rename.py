@@ -1,5 +1,6 @@
-"""The warning about a changed `group=`: who gets it, who does not, and what its advice does."""
+"""The refusal of a changed `group=`: who gets it, who does not, and what its advice does."""
 
+import asyncio
 import logging
 import re
 import socket
@@ -41,6 +42,12 @@ class Books:
             fees.subscribe(group=group, **options)(book)
         return app
 
+    async def run_until_refused(self, group: str, **options: Any) -> str:
+        async with self.build(group, **options) as app:
+            await until(lambda: app.health()["failure"])
+            assert not app.health()["healthy"]
+            return str(app.health()["failure"])
+
     async def book_one(self, app: RedBroker, times: int = 1) -> None:
         self._sent_count += 1
         await until(lambda: all(state["partitions"] for state in app.health()["subscriptions"]))
@@ -53,8 +60,7 @@ class Books:
 
 
 def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
-    messages = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    return [message for message in messages if "is new in" in message]
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.fixture(params=["redis", "worker"])
@@ -66,42 +72,44 @@ def url(request: pytest.FixtureRequest, valkey: Server) -> Iterator[str]:
         yield f"kafka://{addresses_of(workers)}"
 
 
-async def test_the_advice_for_a_rename_repeats_nothing(url: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_renamed_group_is_refused_at_each_start_and_the_advice_repeats_nothing(url: str) -> None:
     books = Books(url)
-    await books.run("accounting")
-
-    def stop_at_the_warning(record: logging.LogRecord) -> bool:
-        if "is new in" in record.getMessage():
-            raise RuntimeError(record.getMessage())
-        return True
-
-    logger = logging.getLogger("redbroker.app.handlers.start.forgotten_rename")
-    logger.addFilter(stop_at_the_warning)
-    try:
-        with pytest.raises(RuntimeError) as stop:
-            async with books.build("ledger") as app:
-                await until(lambda: app.health()["failure"])
-                raise RuntimeError(app.health()["failure"])
-    finally:
-        logger.removeFilter(stop_at_the_warning)
-    assert books.booked == [1]
-    [formerly] = re.findall(r"add formerly='(\w+)'", str(stop.value))
-    caplog.clear()
+    async with books.build("accounting") as old:  # a rolling deploy, with two new processes at once
+        await books.book_one(old)
+        await asyncio.sleep(0.5)  # for its commit
+        await asyncio.gather(books.run_until_refused("ledger"), books.run_until_refused("ledger"))
+        await books.book_one(old)
+    [formerly] = re.findall(r"write formerly='(\w+)'", await books.run_until_refused("ledger"))
     await books.run("ledger", formerly=formerly)
-    assert (books.booked, list_warnings(caplog)) == ([1, 2], [])
+    assert books.booked == [1, 2, 3]
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize(("old", "new"), [("accounting", "ledger"), ("books", "books2"), ("books-v1", "books-v2")])
-async def test_a_group_that_is_meant_as_new_is_warned_once(
-    valkey: Server, caplog: pytest.LogCaptureFixture, old: str, new: str
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("books-v1", "books-v2"), ("books-1", "books-2"), ("books", "books-20270109"), ("accounting", "books")],
+)
+async def test_a_rebuild_starts_once_it_says_so(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, old: str, new: str
 ) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "books")
     books = Books(valkey.url)
-    for group in (old, new, new):
-        await books.run(group)
-    [warning] = list_warnings(caplog)
-    assert f"as the group {old!r}" in warning
+    await books.run(old)
+    assert "write formerly=False" in await books.run_until_refused(new)
+    await books.run(new, formerly=False)
+    await books.run(new)
     assert books.booked == [1, 1, 2, 3]
+
+
+@pytest.mark.virtual_time
+async def test_a_web_server_keeps_refusing_when_it_restarts_the_handler(valkey: Server) -> None:
+    books = Books(valkey.url)
+    await books.run("accounting")
+    app = books.build("ledger")
+    async with app.lifespan(None):
+        await until(lambda: app.health()["subscriptions"][0]["reruns"]["restart"] >= 4, timeout_s=300)
+        assert "formerly='accounting'" in app.health()["failure"]
+    assert books.booked == [1]
 
 
 @pytest.mark.virtual_time
@@ -119,22 +127,21 @@ async def test_the_start_waits_for_each_lookup(
         await until(lambda: not app.health()["progressing"], timeout_s=300)
         assert books.booked == [1]
         monkeypatch.undo()
-        await books.book_one(app)
-    assert len(list_warnings(caplog)) == 1
+        await until(lambda: "formerly='accounting'" in str(app.health()["failure"]))
+    assert books.booked == [1]
     assert "cannot load" not in caplog.text
 
 
 @pytest.mark.virtual_time
 async def test_a_group_without_stored_handlers_is_known_by_its_members(
-    valkey: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumer_group, "remember_handler", lambda group, _: group)
     books = Books(valkey.url)
     await books.run("accounting")
     async with books.build("accounting") as old:
         await books.book_one(old)
-        await books.run("ledger")
-    assert len(list_warnings(caplog)) == 1
+        assert "formerly='accounting'" in await books.run_until_refused("ledger")
 
 
 @pytest.mark.virtual_time
@@ -144,19 +151,34 @@ async def test_a_group_without_stored_handlers_is_known_by_its_members(
         (["a"], ["a", "b"], {}),
         (["a"], ["b"], {"service": "mails"}),
         (["a"], ["b"], {"auto_offset_reset": "latest"}),
-        (["cache-0"], ["cache-1"], {}),
-        (["cache-elsewhere"], ["cache-HOST"], {}),
+        (["cache-web-0"], ["cache-web-1"], {}),
         (["cache-UUID"], ["cache-UUID"], {}),
     ],
 )
-async def test_a_correct_program_is_not_warned(
-    valkey: Server, caplog: pytest.LogCaptureFixture, first: list[str], second: list[str], options: dict[str, Any]
+async def test_a_correct_program_starts(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, first: list[str], second: list[str], options: dict[str, Any]
 ) -> None:
     def fill_in(names: list[str]) -> list[str]:
-        return [name.replace("HOST", socket.gethostname()).replace("UUID", str(uuid4())) for name in names]
+        return [name.replace("UUID", str(uuid4())) for name in names]
 
+    monkeypatch.setattr(socket, "gethostname", lambda: "web-1")
     books = Books(valkey.url)
     await books.run(*fill_in(first))
-    async with books.build(*fill_in(second), **options) as app:
-        await until(lambda: all(state["state"] == "joined" for state in app.health()["subscriptions"]))
+    await books.run(*fill_in(second), **options)
+
+
+@pytest.mark.virtual_time
+async def test_another_function_of_a_service_with_the_same_name_starts(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    await Books(valkey.url).run("accounting")
+    app = RedBroker(valkey.url, service_name="books")
+    mailed = []
+
+    @app.topic("fees", value=int).subscribe(group="mails")
+    async def mail(fee: int) -> None:
+        mailed.append(fee)
+
+    async with app:
+        await until(lambda: mailed == [1])
     assert not list_warnings(caplog)

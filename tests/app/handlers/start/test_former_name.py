@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 import sqlalchemy as sa
@@ -54,7 +54,7 @@ class Service:
         self.numbers_by_key: defaultdict[tuple[str, bytes], list[int]] = defaultdict(list)
         self.groups: dict[int, str] = {}
 
-    def build(self, group: str, formerly: str | None = None) -> RedBroker:
+    def build(self, group: str, formerly: str | Literal[False] | None = None) -> RedBroker:
         """Return a process. Only the first topic gets the name `group`: the others stay with `old`."""
         app = RedBroker(self._url, **self._settings)
 
@@ -349,7 +349,7 @@ async def test_the_option_repairs_a_rename_without_it(valkey: Server, caplog: py
     caplog.set_level("INFO", "redbroker")
     service = Service(valkey.url)
     await service.run_once("old", failure_count=1)
-    async with service.build("new"):
+    async with service.build("new", formerly=False):
         await until(lambda: service.attempts[0] == [1, 1])
     assert "add formerly='old' beside its new name" in caplog.text
     caplog.clear()
