@@ -46,7 +46,7 @@ class Service:
             self.app = RedBroker(teams.storage.url)
         self.calls: list[tuple[bytes, str, int]] = []
 
-        @self.app.topic(topic).subscribe(group=group, **options)
+        @self.app.topic(topic).subscribe(group=group, formerly=False, **options)
         async def handle(value: bytes, ctx: Context) -> None:
             self.calls.append((value, f"{ctx.origin.topic}:{ctx.origin.offset}", ctx.attempt))
 
