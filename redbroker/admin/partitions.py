@@ -94,14 +94,14 @@ async def _require_no_unhandled_keys(cluster: Cluster, topic: Topic) -> None:
 
 
 async def _load_unhandled(cluster: Cluster, name: str) -> list[UnhandledRow]:
-    """Return the handlers and streams that are behind in a topic. Raise `RefusedError` if the worker cannot tell."""
+    """Return the handlers and streams that are behind in a topic. Raise `RefusedError` if the worker is too old."""
     try:
         return await cluster.load_report(catalog.TOPIC_UNHANDLED, name)
     except KafkaError as error:
         if error.code is not ErrorCode.UNSUPPORTED_VERSION:
             raise
         raise RefusedError(
-            f"this worker is too old to tell whether records of {name} with keys still wait; fix: update it"
+            f"this worker is too old to report whether records of {name} with keys still wait; fix: update it"
         ) from None
 
 
