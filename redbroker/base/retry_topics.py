@@ -22,6 +22,8 @@ RERUN_SUFFIX = ".retry-0"
 """The end of the name of a topic with repairs: records that a user has sent to one group again."""
 RETRY_TOPIC = re.compile(r"(?P<stem>.+)\.retry-[0-9]+")
 USUAL_DEAD_LETTER_TOPIC = re.compile(r"(?i)dlq|dlt|dead|fail|error")
+DEAD_LETTER_RETENTION_MS = 30 * 86_400_000
+"""What apps write on their dead-letter topics. It counts as a default, so it must not change."""
 
 
 class Reader(NamedTuple):

@@ -5,7 +5,6 @@ import math
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin.counts import count_records_between
 from redbroker.admin.dead_letters import causes
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.records.nearest import read_nearest_record
@@ -21,6 +20,7 @@ from redbroker.engine.groups.renames import Rename, find_new_name
 from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.log.dead_letter_states import DeadLetterState, DeadLetterStates
 from redbroker.engine.log.offset_ranges import OffsetRanges
+from redbroker.engine.rules.ranges import subtract_ranges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.wire.records import Record
 
@@ -36,6 +36,8 @@ FIRST_CHUNK_SIZE = 25
 CHUNK_SIZE_MAX = 500
 RECENT_BYTES = 16 << 20
 """After so many bytes of values, `read_recent` stops."""
+
+RANGES_AT_ONCE = 500
 
 
 class DeadLetter(NamedTuple):
@@ -223,11 +225,16 @@ async def count_by_state(cluster: Cluster, topic: Topic) -> dict[DeadLetterState
     starts, ends = await resolve_span(cluster, topic, positions=())
     closed_count = 0
     dismissed_count = 0
+    # Retention removes closed ones from between the open ones, so they cannot be subtracted from all stored records.
+    open_ranges = []
     for partition, letter_states in enumerate(await load_letter_states(cluster, topic)):
         closed_count += letter_states.closed.count(starts[partition], ends[partition])
         dismissed_count += letter_states.dismissed.count(starts[partition], ends[partition])
-    stored_counts = await count_records_between(cluster, topic, starts, ends)
-    open_count = sum(stored_counts.values()) - closed_count
+        for start, end in subtract_ranges([(starts[partition], ends[partition])], letter_states.closed.list_ranges()):
+            open_ranges.append((partition, start, end))
+    open_count = 0
+    for ranges in split_into_chunks(open_ranges, RANGES_AT_ONCE):
+        open_count += sum(await cluster.count_records(topic, ranges))
     return {"open": open_count, "resent": closed_count - dismissed_count, "dismissed": dismissed_count}
 
 

@@ -20,23 +20,24 @@ from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC, recognise_retry
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.dead_letter_topics import (
     Failure,
-    decode_records,
+    decode_committed,
     has_dead_jobs,
     has_jobs,
     load_newest_record,
     parse_failure,
 )
 from redbroker.engine.groups.renames import find_new_name
+from redbroker.engine.janitor.open_letters import has_default_letter_retention, keeps_letters_from
 from redbroker.engine.log.dead_letter_states import load_partition_letter_states
 from redbroker.engine.log.log import Read, ReadResult, gather_results
 from redbroker.engine.log.survey import LogSurvey
+from redbroker.engine.rules.ranges import count_offsets, subtract_ranges
 from redbroker.security.permissions import Permission
-from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange, ReportRequest
     from redbroker.engine import Engine
-    from redbroker.engine.log.log import Bounds, StoredBatch
+    from redbroker.engine.log.log import Bounds
     from redbroker.engine.log.offset_ranges import OffsetRanges
     from redbroker.engine.metadata.topic import Topic
 
@@ -66,7 +67,7 @@ class DeadLetterRow(TypedDict):
     since_ms: NotRequired[int | None]
     """The time of the oldest one."""
     retention_ms: NotRequired[int]
-    """Of the topic; -1 if it deletes nothing by age."""
+    """Of the topic; -1 if it deletes none of them by age."""
     written: NotRequired[int]
     """The sum of the topic's end offsets."""
 
@@ -196,7 +197,7 @@ async def _load_topic_rows(engine: Engine, topic: Topic, survey: LogSurvey, memo
     if has_dead_jobs(engine.topics, topic.name):
         queue = topic.name.removesuffix(".dlq")
         jobs = [await _count_dead_jobs(engine, queue, topic, log) for log in filled_logs]
-        return _build_rows(topic, logs, jobs, is_partial=False)
+        return _build_rows(engine, topic, logs, jobs, is_partial=False)
     if topic not in memory.scans and not await _detect_dead_letter_topic(engine, topic, filled_logs, memory):
         return []
     scans = memory.scans.setdefault(topic, {})
@@ -211,7 +212,7 @@ async def _load_topic_rows(engine: Engine, topic: Topic, survey: LogSurvey, memo
             letters += scans[log.partition].letters_by_offset.values()
     letters = await _follow_renames(engine, letters)
     letters.append(_Letters(failure=None, time_ms=None, open=unread_count))
-    return _build_rows(topic, logs, letters, is_partial=unread_count > 0)
+    return _build_rows(engine, topic, logs, letters, is_partial=unread_count > 0)
 
 
 async def _load_logs(engine: Engine, topic: Topic, survey: LogSurvey) -> list[_Log]:
@@ -233,7 +234,7 @@ async def _load_bounds(engine: Engine, topic: Topic, partition: int) -> Bounds:
 
 
 def _build_rows(
-    topic: Topic, logs: Sequence[_Log], all_letters: Iterable[_Letters], *, is_partial: bool
+    engine: Engine, topic: Topic, logs: Sequence[_Log], all_letters: Iterable[_Letters], *, is_partial: bool
 ) -> list[DeadLetterRow]:
     """Return a row for each group that has open dead letters."""
     letters_by_group = defaultdict[str | None, list[_Letters]](list)
@@ -246,6 +247,9 @@ def _build_rows(
         for letters in own_letters:
             if letters.failure:
                 sources[letters.failure.source] += letters.open
+        are_kept = has_default_letter_retention(engine.topics, topic) and all(
+            keeps_letters_from(engine.topics, source) for source in sources
+        )
         row = DeadLetterRow(
             topic=topic.name,
             group=group,
@@ -253,7 +257,7 @@ def _build_rows(
             is_partial=is_partial,
             sources=dict(sources),
             since_ms=find_earliest(letters.time_ms for letters in own_letters),
-            retention_ms=topic.retention_ms if topic.deleting else -1,
+            retention_ms=topic.retention_ms if topic.deleting and not are_kept else -1,
             written=sum(log.end for log in logs),
         )
         rows.append(row)
@@ -272,10 +276,14 @@ async def _count_dead_jobs(engine: Engine, queue: str, topic: Topic, log: _Log) 
 async def _count_open(engine: Engine, topic: Topic, offsets: PartitionRange, closed: OffsetRanges) -> _Letters:
     """Count the open records in a range of one partition, without reading them. It begins with an open one."""
     partition, start, end = offsets
-    [counted] = await engine.status.count_records([(topic, partition, start, end)])
-    stored_count, first_ms = counted or (end - start, None)
-    open_count = stored_count - closed.count(start, end) if start < end else 0
-    return _Letters(failure=None, time_ms=first_ms, open=max(0, open_count))
+    # Retention removes closed ones from between the open ones, so they cannot be subtracted from all stored records.
+    open_ranges = subtract_ranges([(start, end)], closed.list_ranges())
+    all_counted = await engine.status.count_records([(topic, partition, *open_range) for open_range in open_ranges])
+    open_count = 0
+    for open_range, counted in zip(open_ranges, all_counted, strict=True):
+        open_count += count_offsets([open_range]) if counted is None else counted.records
+    first_ms = find_earliest(counted.first_ms for counted in all_counted if counted)
+    return _Letters(failure=None, time_ms=first_ms, open=open_count)
 
 
 async def _follow_renames(engine: Engine, all_letters: Sequence[_Letters]) -> list[_Letters]:
@@ -345,22 +353,10 @@ async def _update_scan(engine: Engine, topic: Topic, log: _Log, scan: _Scan) -> 
 
 def _add_to_scan(topic: Topic, result: ReadResult, closed: OffsetRanges, scan: _Scan) -> None:
     """Add the open records of a read to a scan, and move it to the next open offset."""
-    for stored in result.batches:
-        if _is_aborted(stored, result):
-            continue
-        for record in decode_records(stored.batch, stored.base_offset):
-            if record.offset >= scan.next_offset and record.offset not in closed:
-                if len(scan.letters_by_offset) >= REMEMBERED_MAX:  # a compressed read can have far more
-                    scan.next_offset = record.offset
-                    return
-                scan.letters_by_offset[record.offset] = _Letters(parse_failure(topic, record), record.timestamp)
+    for record in decode_committed(result):
+        if record.offset >= scan.next_offset and record.offset not in closed:
+            if len(scan.letters_by_offset) >= REMEMBERED_MAX:  # a compressed read can have far more
+                scan.next_offset = record.offset
+                return
+            scan.letters_by_offset[record.offset] = _Letters(parse_failure(topic, record), record.timestamp)
     scan.next_offset = closed.skip(result.batches[-1].next_offset)
-
-
-def _is_aborted(stored: StoredBatch, result: ReadResult) -> bool:
-    """Return whether a batch of a read belongs to an aborted transaction."""
-    return any(
-        transaction.first_offset <= stored.base_offset < transaction.marker
-        and transaction.producer_id == read_header(stored.batch).producer_id
-        for transaction in result.aborted
-    )

@@ -5,7 +5,8 @@ wait. And with `log.cleanup.policy=compact`, only the last job of each key would
 
     jobs, retries, internal topics of streams    no limit. What is finished is deleted by `queues/finished_jobs.py`,
                                                  `finished_retries.py` and `features/streams/run/tasks/purge.py`
-    dead letters                                 30 days, or as long as the cluster keeps records if that is longer
+    dead letters                                 30 days, or as long as the cluster keeps records if that is longer.
+                                                 Open ones stay: see `engine/janitor/open_letters.py`
 
 An existing topic may lack some of these configs. They are set when the app starts. A config that a user has
 set on the topic stays.
@@ -16,6 +17,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import DEAD_LETTER_RETENTION_MS
 from redbroker.client.work_topics import NO_LIMIT, WORK_TOPIC_CONFIGS
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 from redbroker.settings.kafka_configs.values import ConfigValue, resolve_topic_defaults
@@ -26,8 +28,6 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
-
-DEAD_LETTER_RETENTION_MS = 30 * 86_400_000
 
 
 def build_dead_letter_configs(source: Topic) -> Mapping[str, ConfigValue]:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
-from redbroker.engine.log.log import Log, Read
+from redbroker.engine.log.log import Log, Read, ReadResult
 from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.wire.records import Record, iter_records, read_header
@@ -78,6 +78,18 @@ def decode_records(batch: bytes | memoryview, base_offset: int = 0) -> Iterator[
                 yield record._replace(offset=record.offset - header.base_offset + base_offset)
     except KafkaError:
         return
+
+
+def decode_committed(result: ReadResult) -> Iterator[Record]:
+    """Yield the records of a read, without those of aborted transactions."""
+    for stored in result.batches:
+        is_aborted = any(
+            transaction.first_offset <= stored.base_offset < transaction.marker
+            and transaction.producer_id == read_header(stored.batch).producer_id
+            for transaction in result.aborted
+        )
+        if not is_aborted:
+            yield from decode_records(stored.batch, stored.base_offset)
 
 
 def parse_failure(topic: Topic, record: Record) -> Failure | None:

@@ -1,7 +1,8 @@
 """Finds the records that are still owed. The default retention by age deletes none of them.
 
-A record is owed while a group of handlers or a stream application has yet to handle it (`groups/owed_topics.py`). A
-retention that a user has set may be a duty to erase, so nothing is owed there.
+A record is owed while a group of handlers or a stream application has yet to handle it (`groups/owed_topics.py`), or
+while it is an open dead letter (`open_letters.py`). A retention that a user has set may be a duty to erase, so
+nothing is owed there.
 """
 
 from collections.abc import Mapping
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.lag import Lags
     from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.janitor.open_letters import OpenLetters
     from redbroker.engine.janitor.other_groups import OtherGroups
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 Holds = Mapping[str, GroupPosition]
 """Who holds back the retention of a partition, with its position. A record stays until it is done in all of them."""
+OPEN_LETTERS = ""
+"""The name of the hold of open dead letters. No group has it."""
 
 
 class OwedRecords:
@@ -42,6 +46,7 @@ class OwedRecords:
         positions: GroupPositions,
         other_groups: OtherGroups,
         lags: Lags,
+        open_letters: OpenLetters,
     ) -> None:
         self._logs = logs
         self._topics = topics
@@ -50,14 +55,18 @@ class OwedRecords:
         self._positions = positions
         self._other_groups = other_groups
         self._lags = lags
+        self._open_letters = open_letters
         self._groups_by_topic: dict[str, list[str]] | KafkaError | None = None
         self._topics_by_group: dict[str, set[str]] = {}
 
     async def load_holds(self, partition: Partition, end: int) -> Holds:
         """Return what keeps records before `end` from being deleted by age. Raises KafkaError if that is unknown."""
-        if not self._topics.configs.has_default_retention(partition.topic):
-            return {}
-        return await self.load_group_holds(partition, end)
+        holds = {}
+        if self._topics.configs.has_default_retention(partition.topic):
+            holds = await self.load_group_holds(partition, end)
+        if letters_hold := await self._open_letters.load_hold(partition, end):
+            holds[OPEN_LETTERS] = letters_hold
+        return holds
 
     async def load_group_holds(self, partition: Partition, end: int) -> dict[str, GroupPosition]:
         """Return the position of each group that owes a topic, and has not committed `end`. Raises KafkaError."""

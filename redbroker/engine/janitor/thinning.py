@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from redbroker.engine.janitor.compaction import Compaction, IndexEntry, parse_horizons
+from redbroker.engine.janitor.owed import OPEN_LETTERS
 from redbroker.engine.log.partitions import parse_last_offset
 from redbroker.engine.rules.ranges import Range, clip_ranges, count_offsets, subtract_ranges
 from redbroker.wire.records import read_header
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 GAIN_MIN = 0.2
 GAIN_MIN_IF_FULL = 0.95
 """While Redis rejects records, only 5 % of its memory are left for the copy."""
+LETTERS_PAUSE_MS = 86_400_000
+"""Dead letters are thinned so often, whatever it frees: there may be a duty to erase those that are not kept."""
 STATE_FIELDS = ("start", "next", "written", "trimmed", "cleaned", "cleaned_written")
 
 
@@ -56,7 +59,11 @@ async def find_due_range(
     dirty_bytes = written - max(trimmed, cleaned_written)
     gain_bytes = dirty_bytes * done_count / max(1, end - first_dirty)
     gain_min = GAIN_MIN_IF_FULL if is_full else GAIN_MIN
-    is_overdue = cleaned > start and now_ms - parse_horizons(horizons)[-1].time_ms > partition.topic.retention_ms
+    thinned_ms = parse_horizons(horizons)[-1].time_ms if cleaned > start else None
+    if OPEN_LETTERS in held.holds:
+        is_overdue = thinned_ms is None or now_ms - thinned_ms > LETTERS_PAUSE_MS
+    else:
+        is_overdue = thinned_ms is not None and now_ms - thinned_ms > partition.topic.retention_ms
     if gain_bytes >= gain_min * (written - trimmed) or (is_overdue and not is_full):
         return min(first_dirty, done_end), done_end
     return None

@@ -39,6 +39,10 @@ class OffsetRanges:
         _, last = self._ranges[index - 1]
         return offset <= last
 
+    def list_ranges(self) -> list[tuple[int, int]]:
+        """Return the start and the exclusive end of each run of offsets, in order."""
+        return [(first, last + 1) for first, last in self._ranges]
+
     def add(self, offset: int) -> None:
         """Add one offset, and join the ranges next to it."""
         if offset in self:

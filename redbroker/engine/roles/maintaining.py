@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat
-from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
+from redbroker.base.retry_topics import DEAD_LETTER_RETENTION_MS, USUAL_DEAD_LETTER_TOPIC
 from redbroker.engine.janitor.cache_sweeper import CacheSweeper
 from redbroker.engine.janitor.janitor import Janitor
 from redbroker.engine.keys import MetaKeys
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from redbroker.engine.janitor.owed import OwedRecords
     from redbroker.engine.janitor.unread import UnreadCounter
     from redbroker.engine.lifetime import Task
+    from redbroker.engine.metadata.topic import Topic
 
 GROUPS_CHECK_S = 30.0
 SHORT_MEMORY_CHECK_S = 1.0
@@ -95,10 +96,16 @@ class Maintaining:
         """Return False without groups and dead-letter topics. Then a sender need not build the parts for groups."""
         with contextlib.suppress(KafkaError):  # the caller meets the error again, and reports it
             # Dead letters can outlast the last group.
-            return await self._has_groups() or any(map(USUAL_DEAD_LETTER_TOPIC.search, self._engine.topics.all()))
+            return await self._has_groups() or any(map(seems_dead_letter_topic, self._engine.topics.all().values()))
         return True
 
     async def _has_groups(self) -> bool:
         """Return whether any group exists. Otherwise a sender need not build the parts for groups."""
         key = MetaKeys(self._engine.settings.key_prefix).groups
         return bool(await self._engine.storage.call(key, "HLEN", key))
+
+
+def seems_dead_letter_topic(topic: Topic) -> bool:
+    """Return whether a topic has the usual name of a dead-letter topic, or the retention that apps give one."""
+    has_their_retention = topic.configs.get("retention.ms") == str(DEAD_LETTER_RETENTION_MS)
+    return has_their_retention or USUAL_DEAD_LETTER_TOPIC.search(topic.name) is not None

@@ -16,6 +16,7 @@ from redbroker.engine.groups.pending_offsets import PendingOffsets
 from redbroker.engine.groups.presence import Presence
 from redbroker.engine.groups.renames import Renames
 from redbroker.engine.groups.share_offsets import ShareOffsets
+from redbroker.engine.janitor.open_letters import OpenLetters
 from redbroker.engine.janitor.other_groups import OtherGroups
 from redbroker.engine.janitor.owed import OwedRecords
 from redbroker.engine.janitor.unread import UnreadCounter
@@ -50,6 +51,7 @@ class Reading:
         self._build_groups(engine)
         self._build_transactions(engine)
         self._build_member_watch(engine)
+        self._open_letters = OpenLetters(engine.storage, engine.log, engine.topics)
         self.create_share_reader = partial(ShareReader, engine.shares, engine.log)
         self.dead_letters = DeadLetters(engine.log, engine.topics, self._build_cancellations)
         engine.lifetime.at_end(self.dead_letters.close)
@@ -90,6 +92,7 @@ class Reading:
             positions=self.positions,
             other_groups=self.other_groups,
             lags=self.lags,
+            open_letters=self._open_letters,
         )
 
     def _build_cancellations(self) -> Cancellations:

@@ -51,9 +51,11 @@ def _describe_dead_letters(facts: ServiceFacts, rows: Sequence[DeadLetterRow], l
     # A dismissal of the problem ends when this changes: with each new record, and when a deletion is near.
     fingerprint = str(rows[0].get("written", count))
     since_ms = find_earliest(row.get("since_ms") for row in rows)
-    retention_ms = rows[0].get("retention_ms", -1)
-    if since_ms is not None and retention_ms >= 0:
-        left_ms = since_ms + retention_ms - facts.now_ms
+    expiring_rows = [row for row in rows if row.get("retention_ms", -1) >= 0]
+    expiring_since_ms = find_earliest(row.get("since_ms") for row in expiring_rows)
+    if expiring_since_ms is not None:
+        retention_ms = expiring_rows[0]["retention_ms"]
+        left_ms = expiring_since_ms + retention_ms - facts.now_ms
         if left_ms <= retention_ms * SOON_SHARE:
             when = f"in {format_duration(left_ms / 1000)}" if left_ms > 0 else "at any moment"
             effect += f" Retention deletes the oldest {when}."

@@ -12,10 +12,9 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.app.topics.own_topics import DEAD_LETTER_RETENTION_MS
 from redbroker.app.topics.trimming import delete_before
 from redbroker.base.periodic import repeat
-from redbroker.base.retry_topics import RERUN_SUFFIX
+from redbroker.base.retry_topics import DEAD_LETTER_RETENTION_MS, RERUN_SUFFIX
 from redbroker.base.types import TopicPartition
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 

@@ -88,6 +88,7 @@ async def test_dead_letters_blame_only_their_source_and_name_a_group_that_is_gon
 
 
 async def test_the_oldest_open_dead_letter_gives_the_beginning_and_the_time_left(connection: Connection) -> None:
+    await connection.engine.topics.configure("orders", {"retention.ms": DAY_MS})
     await connection.engine.topics.create("parked", 1, configs={"retention.ms": str(30 * DAY_MS)})
     times_ms = [days_ago(27.5), days_ago(1)]
     async with Producer(connection) as producer:
