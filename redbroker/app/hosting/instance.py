@@ -182,6 +182,10 @@ class Instance:
             stack.callback(sender.calls.mark_stopped)
             for part in self._parts:  # the queues and the streams
                 part.check_storage()
+            if uses_django() and not (self.under_test or settings.storage_disposable):
+                from redbroker.app.hosting.django_caches import check_caches  # it imports Django
+
+                check_caches(settings.storage_url)
             if not only_sends:
                 self._import_runners()
                 stack.push_async_callback(SHARED_CONNECTIONS.close_all)
