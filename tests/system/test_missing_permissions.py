@@ -42,3 +42,22 @@ def test_a_rename_names_the_permission_on_the_topic_of_its_retries(teams: Teams)
     alice = teams.user("alice")
     wait_until(lambda: "Describe Topic on a.mails" in alice("group rename a.mailer a.notifier --dry-run").err)
     assert "the permission Describe" in succeed(alice, "group resend-skipped a.mailer --yes")
+
+
+def test_partitions_are_not_added_behind_a_group_and_records_that_the_user_may_not_see(teams: Teams) -> None:
+    create_with_record(teams, "b.growing")
+    app = RedBroker(teams.storage.url)
+    calls = []
+
+    @app.topic("b.growing").subscribe(group="b.secret")
+    async def fail(value: bytes) -> None:
+        calls.append(value)
+        raise ConnectionError
+
+    with running(app):
+        wait_until(lambda: calls)
+    succeed(teams.redis, "acl add alice -o alter --topic b.growing")
+    alice = teams.user("alice")
+    wait_until(lambda: "you may not read them" in alice("topic add-partitions b.growing --to 9").err)
+    assert "a group that you may not see" in alice.error("topic add-partitions b.growing --to 9")
+    succeed(alice, "topic add-partitions b.growing --to 9 --force")
