@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -103,6 +104,8 @@ class Instance:
         self.only_sends = False
         self.is_lifespan = False  # of a web framework
         self._started_s = 0.0
+        self._stored_by_children = Counter[str]()
+        self._failed_in_children = Counter[str]()
         self._has_begun_work = False
         self._declarer: Declarer | None = None
         self._may_declare_types = False
@@ -309,7 +312,17 @@ class Instance:
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:
         """Return the stored and the undeliverable records by topic. Both are empty if this instance does not run."""
-        return self.producer.counts() if self.is_connected else ({}, {})
+        if not self.is_connected:
+            return {}, {}
+        stored, failed = map(Counter, self.producer.counts())
+        stored.update(self._stored_by_children)
+        failed.update(self._failed_in_children)
+        return dict(stored), dict(failed)
+
+    def add_counts(self, stored: Counter[str], failed: Counter[str]) -> None:
+        """Add the records of a child process to `counts`."""
+        self._stored_by_children.update(stored)
+        self._failed_in_children.update(failed)
 
     async def create_topics(self, *, only_sends: bool = False) -> None:
         """Create the topics that are missing, and what the queues and streams (the parts) need beside them."""

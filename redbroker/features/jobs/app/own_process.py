@@ -22,7 +22,7 @@ from redbroker.features.jobs.app.job import Job
 from redbroker.features.jobs.app.job_results import encode_result, find_result_type
 from redbroker.features.jobs.app.processes.child import Child, ProcessDiedError
 from redbroker.features.jobs.app.processes.pool import Processes
-from redbroker.features.jobs.app.processes.sends import track_child_sends
+from redbroker.features.jobs.app.processes.sends import REPORT_RECORD_COUNTS, track_child_sends
 from redbroker.features.jobs.app.processes.soft_limit import limit_child_call
 from redbroker.features.jobs.app.processes.template import Template, TemplateError
 from redbroker.features.jobs.app.processes.variables import (
@@ -88,7 +88,11 @@ class ChildFunction:
         with fork_scope():
             if changes is not None:
                 self.variables.apply_changes(changes)
-            return self._run_here(report_progress, record, attempt, may_run_again=may_run_again)
+            try:
+                return self._run_here(report_progress, record, attempt, may_run_again=may_run_again)
+            finally:
+                if self._sender.instance is not None:  # the first send of a child has started it
+                    REPORT_RECORD_COUNTS.get()(*self._sender.instance.counts())
 
     def _run_here(
         self, report_progress: Callable[[bytes], None], record: ConsumerRecord, attempt: int, *, may_run_again: bool
@@ -144,6 +148,9 @@ class ChildFunction:
             if child.failure_changes is not None:
                 note_failure_context(self.variables.build_failure_context(child.failure_changes))
             raise
+        finally:
+            if self._sender.instance is not None:
+                self._sender.instance.add_counts(*child.take_record_counts())
 
 
 class OwnProcesses:

@@ -6,6 +6,7 @@ import contextvars
 import logging
 import os
 import socket
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +20,7 @@ from redbroker.features.jobs.app.processes.failures import Failure, rebuild
 from redbroker.features.jobs.app.processes.forking import describe_exit
 from redbroker.features.jobs.app.processes.logs import emit_in_app
 from redbroker.features.jobs.app.processes.messages import Message, encode, receive
+from redbroker.features.jobs.app.processes.metrics import ChangeReceiver
 from redbroker.features.jobs.app.processes.programs import kill_with_programs
 from redbroker.features.jobs.app.processes.soft_limit import SoftTimer, interrupt_child
 from redbroker.features.jobs.app.processes.template import Template, TemplateError
@@ -52,6 +54,9 @@ class Child:
         self.pid = 0
         self.failure_changes: Changes | None = None
         """What the last call has bound, if it has raised."""
+        self._record_counts = Counter[str](), Counter[str]()  # stored and failed ones, as the child has reported them
+        self._taken_record_counts = self._record_counts
+        self._metrics = ChangeReceiver(template.metrics)
         self._is_idle = False
         self._has_ended = False
         self._is_logging = False
@@ -104,6 +109,13 @@ class Child:
         self._context = contextvars.copy_context()
         self._response = asyncio.get_running_loop().create_future()
         return await self._wait_for_outcome()
+
+    def take_record_counts(self) -> tuple[Counter[str], Counter[str]]:
+        """Return how many more records the child has stored, and how many more have failed, since the last call."""
+        stored, failed = self._record_counts
+        taken_stored, taken_failed = self._taken_record_counts
+        self._taken_record_counts = self._record_counts
+        return stored - taken_stored, failed - taken_failed
 
     async def end(self) -> None:
         """Let the child run its last hooks and end. If they take too long, kill it."""
@@ -236,6 +248,8 @@ class Child:
             done, _ = await asyncio.wait([read_task], timeout=LAST_LOGS_S)
             if not done and self._is_logging:
                 log.error("The last log lines of child process %d may be lost: a log handler is too slow.", pid)
+        if not self._response.done():
+            self._metrics.note_child_died()
         if self._is_idle:
             log.warning("Child process %d %s. It had no job.", pid, describe_exit(exit_code))
         return ProcessDiedError(f"The process of the job ({pid}) {describe_exit(exit_code)}.")
@@ -254,6 +268,12 @@ class Child:
             elif kind == "progress":
                 if self._on_progress is not None:
                     self._on_progress(content[0])
+            elif kind == "metrics":
+                self._metrics.apply(content[0])
+                await asyncio.sleep(0)  # a child that counts in a tight loop must not hold up the event loop
+            elif kind == "record_counts":
+                _, stored, failed = content
+                self._record_counts = Counter(stored), Counter(failed)
             elif kind == "soft_limit":
                 [seconds] = content
                 self._soft_limit = TimeLimit(SoftTimer(seconds, self._interrupt), seconds)
@@ -267,6 +287,7 @@ class Child:
                 if report is not None and call_number == self._call_count:  # a thread can outlive its call
                     report(*wait)
             else:  # "returned" or "raised"
+                self._metrics.note_call_ended()
                 self._response.set_result(message)
         self._has_ended = True
 

@@ -21,8 +21,10 @@ from redbroker.features.jobs.app.processes.failures import describe
 from redbroker.features.jobs.app.processes.inherited import flush_output
 from redbroker.features.jobs.app.processes.logs import forward_to_app
 from redbroker.features.jobs.app.processes.messages import read, send
+from redbroker.features.jobs.app.processes.metrics import ChangeSender
 from redbroker.features.jobs.app.processes.progress import Progress
-from redbroker.features.jobs.app.processes.sends import COUNT_SENDS
+from redbroker.features.jobs.app.processes.random_seeds import seed_anew
+from redbroker.features.jobs.app.processes.sends import COUNT_SENDS, REPORT_RECORD_COUNTS
 from redbroker.features.jobs.app.processes.soft_limit import SOFT_LIMIT, SoftLimit
 from redbroker.features.jobs.app.processes.variables import REPORT_FAILURE_CHANGES
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT
@@ -38,6 +40,8 @@ def serve(
     functions: Mapping[int, Callable[..., Any]],
     around: Around,
     log_handlers: dict[int, logging.Handler],
+    app_metrics: dict[int, Any],
+    generators: list[Any],
     calls: socket.socket,
 ) -> None:
     """Run the calls that the app sends through the socket `calls`, within the context manager `around`.
@@ -46,6 +50,9 @@ def serve(
     with a function that reports progress, and then with its arguments.
     """
     forward_to_app(log_handlers, calls)
+    metrics = ChangeSender(app_metrics, calls)
+    metrics.observe_all()
+    seed_anew(generators)  # before the hooks, which may set a seed
     try:
         with contextlib.ExitStack() as stack:
             try:
@@ -54,11 +61,13 @@ def serve(
                 _respond(calls, "raised", describe(to_ordinary_exception(error)), is_last=True)
                 return
             # The app waits for the start as it waits for a call, so report it as a call that has returned.
+            metrics.flush()
             _respond(calls, "returned", value=None, is_last=False)
-            _run_calls(functions, calls)
+            _run_calls(functions, metrics, calls)
     except Exception:
         log.exception("The end of child process %d has failed.", os.getpid())
     finally:
+        metrics.flush()
         _finish()
 
 
@@ -68,7 +77,7 @@ def _respond(calls: socket.socket, kind: str, value: Any, *, is_last: bool) -> N
         send(calls, kind, value, is_last)
 
 
-def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket) -> None:
+def _run_calls(functions: Mapping[int, Callable[..., Any]], metrics: ChangeSender, calls: socket.socket) -> None:
     """Run the calls that arrive on the socket `calls`, one after the other, until the app sends "end" or dies.
 
     If this process has grown too much since its first call, the response asks the app to end and replace it.
@@ -87,6 +96,7 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
         SOFT_LIMIT.set(SoftLimit(calls))
         ON_RESULT_WAIT.set(functools.partial(_report, calls, pid, "result_wait", call_count))
         COUNT_SENDS.set(functools.partial(_report, calls, pid, "sends", call_count))
+        REPORT_RECORD_COUNTS.set(functools.partial(_report, calls, pid, "record_counts", call_count))
         REPORT_FAILURE_CHANGES.set(functools.partial(_report, calls, pid, "failure_changes", call_count))
         try:
             value = contextvars.copy_context().run(_call, function, progress, *call)
@@ -99,6 +109,7 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
         if os.getpid() != pid:  # the function has forked, and has returned in both processes
             os._exit(0)
         progress.close()
+        metrics.flush()
         used_bytes = _measure_memory_bytes()
         if memory_limit is None:
             memory_limit = used_bytes + max(used_bytes, GROWTH_BYTES)

@@ -5,6 +5,7 @@
                      ("log", id of the handler, fields of the record, failure, formatted line)
                      ("soft_limit", seconds)    ("result_wait", number of the call, event, queue, id of the job)
                      ("sends", number of the call, 1 if one begins or -1 if one ends)
+                     ("metrics", changes)    ("record_counts", number of the call, stored, failed)
                      ("failure_changes", number of the call, what it has bound), right before "raised"
 
 A child first reports its start, as if a call had returned or raised. `is_last`: the app must end the child now. Only

@@ -19,11 +19,12 @@ from typing import NoReturn
 
 from redbroker.app.calls.django_connections import mark_failed_transactions
 from redbroker.features.jobs.app.processes.messages import send
+from redbroker.features.jobs.app.processes.metrics import ChangeSender
 from redbroker.features.jobs.app.processes.progress import Progress
 from redbroker.features.jobs.app.processes.queries import QueryCanceller, cancel_queries, find_database_call
 from redbroker.features.jobs.app.soft_timeout import SoftTimeout
 
-UNINTERRUPTED_CODE = frozenset({send.__code__, Progress.report.__code__})
+UNINTERRUPTED_CODE = frozenset({send.__code__, Progress.report.__code__, ChangeSender.flush.__code__})
 """Half a message would break the connection to the app."""
 UNINTERRUPTED_MODULES = (
     "redbroker.client.serializers",

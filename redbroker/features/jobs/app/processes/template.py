@@ -14,6 +14,8 @@ from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 from redbroker.features.jobs.app.processes.child_loop import Around, serve
 from redbroker.features.jobs.app.processes.forking import describe_exit, fork
 from redbroker.features.jobs.app.processes.logs import find_app_handlers
+from redbroker.features.jobs.app.processes.metrics import find_metrics
+from redbroker.features.jobs.app.processes.random_seeds import find_generators
 from redbroker.features.jobs.app.processes.template_loop import TemplateLoop
 
 END_S = 5.0
@@ -43,7 +45,8 @@ class Template:
             raise RuntimeError(describe_need_of_unix("own_process=True", otherwise="remove it to use threads"))
         self._functions = {id(function): function for function in functions}  # a fork keeps the ids
         self.log_handlers = find_app_handlers()
-        in_child = functools.partial(serve, self._functions, around, self.log_handlers)
+        self.metrics = find_metrics()
+        in_child = functools.partial(serve, self._functions, around, self.log_handlers, self.metrics, find_generators())
         app_pid = os.getpid()
         self._control, template_control = socket.socketpair()
         with template_control, contextlib.ExitStack() as on_error:
