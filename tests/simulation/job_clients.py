@@ -46,7 +46,7 @@ def declared(storage: str, history: History) -> tuple[RedBroker, Any]:
         history.add("run", "ok", id=job.id, value=value)
         return value.upper()
 
-    @queue.function(every=f"{TICK_S}s")
+    @queue.function(every=f"{TICK_S}s", skip_if_busy=False)
     async def tick(job: Job) -> None:
         history.add("tick", "ok", id=job.id, time_ms=job.record.timestamp_ms)
 

@@ -37,7 +37,7 @@ JOB_SENDER_MODULES = {
     "features": "jobs",
     "features.jobs": "app rules storage",
     "features.jobs.app.limits": "job_keys parsing",
-    "features.jobs.rules": "expiry key_names option_levels records set_ids timetable unique_purpose",
+    "features.jobs.rules": "expiry key_names option_levels records set_ids timetable",
 }
 """What a sender of jobs loads in addition."""
 SENDER_MODULES_MAX = 349

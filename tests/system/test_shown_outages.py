@@ -31,7 +31,7 @@ async def bill(value):
 
 mails = app.queue("a.mails", retry=retry)
 
-@mails.function(every="1s")
+@mails.function(every="1s", skip_if_busy=False)
 async def greet():
     call_bank()
 

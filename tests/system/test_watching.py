@@ -11,7 +11,6 @@ from redbroker import RedBroker
 from redbroker.app.handlers.start import new_group
 from redbroker.engine import Engine
 from redbroker.engine.reports.service_reports import load_reports
-from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.support.apps import instance_of
 from tests.support.gates import Gate
 from tests.support.servers import Server
@@ -74,19 +73,3 @@ async def test_a_handler_does_not_wait_for_the_log_lines_of_its_start(
         assert not gate.was_given_up
         gate.is_open.set()
     assert "Group 'billing' is new in orders, and handles up to 1 old record:" in caplog.text
-
-
-async def test_a_duplicate_does_not_wait_for_its_comparison(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    gate = Gate(monkeypatch, RedisStore, "compare_unique")
-    app = RedBroker(valkey.url)
-    queue = app.queue("tasks")
-    bill = queue.function(name="bill")(lambda: None)
-    mail = queue.function(name="mail")(lambda: None)
-    async with app.sending():
-        await bill.options(unique="order-1").send()
-        assert not (await mail.options(unique="order-1").send()).is_new
-        assert not gate.was_given_up
-        gate.is_open.set()
-    assert "a job of mail was not stored, because a job of bill had its unique key" in caplog.text

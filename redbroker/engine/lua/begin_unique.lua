@@ -11,7 +11,7 @@
 -- KEYS     unique
 -- ARGV     id offset unique_key
 -- RETURNS  cancelled
--- USES     allow_when_full write_for_wait
+-- USES     allow_when_full unique_keys write_for_wait
 
 local state, key_owner = unpack(redis.call('HMGET', unique, id, string.sub(unique_key, 2)))
 if state and string.match(state, '^cancelled') then
@@ -20,7 +20,10 @@ if state and string.match(state, '^cancelled') then
 end
 local mark = 'begun ' .. offset
 local is_marked = state == mark or state == mark .. ' idle'
-if unique_key ~= '' and key_owner ~= id .. ' ' .. offset and not is_marked then return 0 end
+if unique_key ~= '' and key_owner ~= id .. ' ' .. offset and not is_marked then
+  local stored_key = find_stored_key(unique, string.sub(unique_key, 2), id)
+  if redis.call('HGET', unique, stored_key) ~= id .. ' ' .. offset then return 0 end
+end
 allow_when_full(unique) -- finished records leave Redis
 redis.call('HSET', unique, id, unique_key == '=' and mark .. ' idle' or mark)
 return 0

@@ -13,13 +13,14 @@
 -- KEYS     state shares held delayed delayed_batches unique
 -- ARGV     group unique_key call_id expected_id
 -- RETURNS  cancelled record_id batch offset
--- USES     clock share_ranges delayed write_for_wait
+-- USES     clock share_ranges delayed unique_keys write_for_wait
 
 if is_done(delayed, call_id) then
   write_for_wait(unique)
   local cancelled_offset = string.match(redis.call('HGET', unique, expected_id) or '', '^cancelled (%d+)')
   return {1, expected_id, '', tonumber(cancelled_offset or -1)}
 end
+if unique_key ~= '' and expected_id ~= '' then unique_key = find_stored_key(unique, unique_key, expected_id) end
 local record_id, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
 if unique_key == '' and redis.call('HEXISTS', delayed_batches, expected_id) == 1 then
   record_id = expected_id

@@ -8,17 +8,17 @@
 --
 -- If `unique_key` is not empty, and a record that has it is not finished by the group, nothing is stored and the id is
 -- that of the other record. But the record `ended_id` does not keep its key: its job has ended, and a result is stored
--- before its record is finished.
+-- before its record is finished. Nor does a job of another function count: see lib/unique_keys.lua.
 --
 -- `until_start` has ids, separated by spaces. These records take their key over from one that a member has begun.
 -- They are appended only after that one is finished (see lib/delayed.lua), unless they are also in `overlapping`.
 --
--- KEYS     state shares held delayed delayed_batches unique free
+-- KEYS     state shares held delayed delayed_batches unique free log epochs
 -- ARGV     topic_id group ended_id until_start overlapping
 -- REST     id due_ms delay_ms unique_key batch
 -- RETURNS  id...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges delayed write_for_wait
+-- USES     wrong_topic clock share_ranges delayed unique_keys write_for_wait
 
 local NUMBERS = 2147483648 -- so many fit in a batch
 local SAMPLES = 5 -- for each new unique key, a call looks at up to so many others, and deletes those that are free
@@ -55,24 +55,46 @@ local function add_pair(list, first, second)
 end
 
 -- Returns an entry of a hash, or false, for each record. The argument of the record at `position` names the entry.
-local function load_entries(hash, position)
+-- With `last_name`, that entry follows.
+local function load_entries(hash, position, last_name)
   local names = {}
   for i = REST + position - 1, #ARGV, FIELDS do names[#names + 1] = ARGV[i] end
   if #names == 0 then return {} end
+  names[#names + 1] = last_name
   return redis.call('HMGET', hash, unpack(names))
 end
 
 local stored_batches = load_entries(delayed_batches, ID_POSITION)
 local unique_entries -- read when the first record with a unique key needs them
+local new_batches = {} -- of the new records with a unique key, by id
+local has_own_keys = false -- whether any function may have one
 
 -- Collects a record, unless it is stored already or its unique key is taken. Returns the id for the reply.
 local function add_record(index, id, due_ms, delay_ms, unique_key, batch)
   if new_members[id] then return id end
   if is_done(delayed, id) or stored_batches[index] then return id end
   if unique_key ~= '' then
-    if new_owners[unique_key] then return new_owners[unique_key] end
-    unique_entries = unique_entries or load_entries(unique, UNIQUE_KEY_POSITION)
+    unique_entries = unique_entries or load_entries(unique, UNIQUE_KEY_POSITION, FUNCTIONS_ENTRY)
     local entry = unique_entries[index]
+    has_own_keys = has_own_keys or unique_entries[#unique_entries]
+    if entry or new_owners[unique_key] or has_own_keys then
+      local function find_owner(key)
+        if new_owners[key] then return new_owners[key] end
+        local owner_id, offset = string.match(redis.call('HGET', unique, key) or '', '^(%S+) (%-?%d+)')
+        if owner_id and (owner_id == id or not is_free(tonumber(offset))) then return owner_id, offset end
+      end
+      local function load_batch(owner_id, offset)
+        if owner_id == id then return batch end
+        return new_batches[owner_id] or load_owner_batch(delayed_batches, log, epochs, owner_id, offset)
+      end
+      local chosen_key = choose_unique_key(unique, unique_key, batch, find_owner, load_batch)
+      if chosen_key ~= unique_key then
+        unique_key = chosen_key
+        entry = redis.call('HGET', unique, unique_key)
+        has_own_keys = true
+      end
+    end
+    if new_owners[unique_key] then return new_owners[unique_key] end
     if entry then
       local other_id, offset = string.match(entry, '^(%S+) (%-?%d+)')
       local is_taken = other_id and other_id ~= ended_id and (other_id == id or not is_free(tonumber(offset)))
@@ -81,6 +103,7 @@ local function add_record(index, id, due_ms, delay_ms, unique_key, batch)
       if must_wait then store_predecessor(state, unique, held, unique_key, offset) end
     end
     new_owners[unique_key] = id
+    new_batches[id] = batch
     add_pair(keys_and_entries, unique_key, id .. ' -1')
   end
   if due_ms == '0' then due_ms = delay_ms == '0' and now_text or string.format('%.0f', now + tonumber(delay_ms)) end

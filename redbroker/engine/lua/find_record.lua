@@ -14,7 +14,7 @@
 -- ARGV     topic_id group id unique_key offset:int
 -- RETURNS  status offset
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic share_ranges
+-- USES     wrong_topic share_ranges unique_keys
 
 local stored_topic_id, local_start, first_offset, log_end =
   unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'next'))
@@ -24,6 +24,7 @@ if offset < 0 then
   if string.match(mark, '^cancelled') then
     return {'cancelled', -1}
   end
+  unique_key = find_stored_key(unique, unique_key, id)
   local record_id, stored_offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
   if record_id ~= id then stored_offset = string.match(mark, '^begun (%d+)') end -- its key may have been taken over
   if not stored_offset then

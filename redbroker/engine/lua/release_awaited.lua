@@ -5,9 +5,9 @@
 -- KEYS     held delayed unique free
 -- ARGV     offset:int unique_key awaited_id
 -- RETURNS  done
--- USES     clock share_ranges delayed write_for_wait
+-- USES     clock share_ranges delayed unique_keys write_for_wait
 
-if redis.call('HGET', unique, unique_key) ~= awaited_id .. ' -1' then return 0 end
+if redis.call('HGET', unique, find_stored_key(unique, unique_key, awaited_id)) ~= awaited_id .. ' -1' then return 0 end
 write_for_wait(unique)
 if release_follower(delayed, unique, held, offset, clock()) then announce_free(free) end
 return 1

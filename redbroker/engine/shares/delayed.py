@@ -36,6 +36,9 @@ CACHED_PARTITIONS_MAX = 256
 NO_EPOCH = (-1).to_bytes(4, signed=True)
 APPENDED = 10**15
 """Larger than all times: the ids of appended records follow in the key `delayed`."""
+OWN_KEY_SEPARATOR = "\x1f"
+FUNCTIONS_ENTRY = " functions"
+"""lua/lib/unique_keys.lua describes these two."""
 
 
 class DelayedRecord(NamedTuple):
@@ -49,7 +52,7 @@ class DelayedRecord(NamedTuple):
     @property
     def unique(self) -> str:
         """The unique key that the sender has chosen. It is empty if `key` was only generated from the id."""
-        return self.key.removeprefix(make_lookup_key(self.id))
+        return self.key.removeprefix(make_lookup_key(self.id)).partition(OWN_KEY_SEPARATOR)[0]
 
 
 class NewRecord(NamedTuple):
@@ -173,7 +176,8 @@ class Delayed:
 
         `unique` prevents duplicates. If a record with the same key waits, or is not finished by the group, nothing is
         stored, and the id of that record is returned. If the caller knows that this record has ended, it passes its id
-        as `ended`, and the key counts as free.
+        as `ended`, and the key counts as free. A job of another function is no duplicate, unless the key begins with
+        `shared:`.
 
         With `findable`, `find` can look the record up by its id even if it has no `unique` key.
         """
@@ -209,7 +213,8 @@ class Delayed:
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
         await check_writable(self._pressure, topic, keys)
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
-        stored_ids: list[bytes] = await self._write(topic, "delay", (*script_keys, share_keys.free), args)
+        all_keys = *script_keys, share_keys.free, keys.log, keys.epochs
+        stored_ids: list[bytes] = await self._write(topic, "delay", all_keys, args)
         return [stored_id.decode() for stored_id in stored_ids]
 
     async def cancel(
@@ -236,7 +241,7 @@ class Delayed:
     async def make_due_now(self, topic: Topic, partition: int, record: DelayedRecord) -> bool:
         """Make a waiting record due now, and replace its batch by `record.batch`. Return False if it waits no more."""
         keys = self._partition_keys(topic, partition)
-        script_keys = keys.shares, keys.delayed, keys.delayed_batches
+        script_keys = keys.shares, keys.delayed, keys.delayed_batches, keys.unique
         return bool(await self._write(topic, "advance_delayed", script_keys, (record.id, record.key, record.batch)))
 
     async def find(self, location: RecordLocation, group: str) -> tuple[RecordState, int]:
@@ -256,13 +261,24 @@ class Delayed:
         keys = self._partition_keys(topic, partition)
         return bool(await self._storage.run(script("has_delayed"), (keys.delayed, keys.delayed_batches), ids))
 
-    async def find_id_by_unique_key(self, topic: Topic, partition: int, unique: str) -> str:
-        """Return the id of the record that had a unique key last, or an empty string."""
+    async def find_unique_owners(self, topic: Topic, partition: int, unique: str) -> dict[str, str]:
+        """Return the ids of the records that had a unique key last, each with the key under which it is stored.
+
+        There are several if jobs of several functions have had the key at once.
+        """
         key = self._partition_keys(topic, partition).unique
-        entry: bytes = await self._storage.call(key, "HGET", key, unique) or b""
-        record_id = entry.decode().partition(" ")[0]
-        # The entry begins with the id of the record. A first word of another length is no id.
-        return record_id if len(record_id) == ID_CHARACTERS else ""
+        entry, functions_entry = await self._storage.call(key, "HMGET", key, unique, FUNCTIONS_ENTRY)
+        entries = {unique: entry}
+        if functions := (functions_entry or b"").split()[2:]:
+            own_keys = [unique + OWN_KEY_SEPARATOR + function.decode(errors="replace") for function in functions]
+            own_entries = await self._storage.call(key, "HMGET", key, *own_keys)
+            entries.update(zip(own_keys, own_entries, strict=True))
+        owners = {}
+        for stored_key, entry in entries.items():
+            record_id = (entry or b"").decode().partition(" ")[0]
+            if len(record_id) == ID_CHARACTERS:  # a first word of another length is no id
+                owners[record_id] = stored_key
+        return owners
 
     async def forget(self, topic: Topic, partition: int, id: str) -> None:
         """Forget that the record with this id was appended, so that `add` can store it again after it has ended."""
@@ -281,7 +297,9 @@ class Delayed:
         If it waits for the end of another record with its unique key, this is the time of its next check.
         """
         key = self._partition_keys(location.topic, location.partition).delayed
-        score = await self._storage.call(key, "ZSCORE", key, location.id + location.unique)
+        owners = await self.find_unique_owners(location.topic, location.partition, location.unique)
+        stored_key = owners.get(location.id, location.unique)
+        score = await self._storage.call(key, "ZSCORE", key, location.id + stored_key)
         return None if score is None else float(score)
 
     async def begin(

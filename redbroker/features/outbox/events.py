@@ -21,6 +21,7 @@ from redbroker.features.jobs.app.plain import build_unsupported_error
 from redbroker.features.jobs.app.queue import Queue
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited
 from redbroker.features.jobs.rules.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER
+from redbroker.features.jobs.storage.option_rules import check_not_template
 from redbroker.features.outbox.delayed_rows import build_delay_details, parse_due_ms
 from redbroker.features.outbox.job_rows import (
     build_origin,
@@ -148,6 +149,7 @@ def make_job_event(
         timeout_s=timeout_s,
         soft_timeout_s=soft_timeout_s,
     )
+    check_not_template(unique, value)
     now_ms = queue.sender.clock.now_ms()
     job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms, unique_until)]
     if options.keep_ms:

@@ -365,19 +365,3 @@ async def test_a_duplicate_without_a_result_stays_one(shop: Shop) -> None:
     await shop.t.advance(61)
     await send_rows_again(shop)
     assert shop.ran == [1]
-
-
-async def test_a_duplicate_of_another_function_warns(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
-    shop = Shop(engine)
-
-    @shop.echo.queue.function(result=True)
-    async def size() -> int:
-        return 5
-
-    async with shop.app.test() as t:
-        await size.options(delay="1m", unique="u").send()
-        shop.add(1, unique="u")
-        shop.add(2, unique="u")
-        await t.settle()
-    assert caplog.text.count("was not stored, because a job of") == 1
-    assert "a job of echo was not stored, because a job of size had its unique key" in caplog.text

@@ -381,7 +381,7 @@ async def sdk_members(place: Place) -> None:
     retry = Retry(attempts=ATTEMPTS, backoff_s=0.2)
     queue = app.queue(JOBS, lock=LOCK_S, retry=retry, dlq=LETTERS, partitions=place.partitions, keep=KEEP_S)
     ticks = app.queue(TICKS, partitions=1)
-    ticks.every("1s", b"tick", unique="tick")
+    ticks.every("1s", b"tick", unique="tick", skip_if_busy=False)
 
     @ticks.worker
     async def ignore(tick: bytes) -> None:

@@ -37,7 +37,6 @@ CALLS = [
     Call("add", to_write(QUEUE), {"unique": "delayed"}, job="delayed", changes=None),
     Call("add_many", to_write(QUEUE)),
     Call("register", to_write(QUEUE)),
-    Call("compare_unique", to_write(QUEUE), {"unique": "delayed"}, job="delayed", changes=False),
     Call("has_delayed", to_write(QUEUE), {"ids": ["0" * 16]}, changes=False),
     Call("now_ms", to_read(QUEUE), changes=False),
     Call("register_many", to_write(QUEUE)),

@@ -105,7 +105,7 @@ async def leave_jobs(storage: str) -> None:
         await queue.send("with a result", unique="result", result=True)
         await queue.send("delayed", delay="3s")
         await queue.send("unique", unique="unique", at=IN_2100)
-        await queue.send("scheduled", every="1s", unique="schedule")
+        await queue.send("scheduled", every="1s", unique="schedule", skip_if_busy=False)
 
 
 async def lock_jobs(storage: str) -> None:

@@ -94,7 +94,7 @@ class Service:
         self.calls.append(f"refresh of {key} frees its key: {successor.is_new}")
 
     async def _tick(self) -> None:
-        rival = await self.note.options(unique="ticks").send("the schedule is not busy")
+        rival = await self.tick.options(unique="ticks").send()
         self.ticks.append(not rival.is_new)
 
 

@@ -13,7 +13,7 @@
 --
 -- `unique` has, for each unique key, "<id> <offset>". The offset is -1 until the record is in the log. The key is free
 -- again when the share group has finished the record. If a later record takes the key over before that, the first one
--- is still found by its id: see begin_unique.lua.
+-- is still found by its id: see begin_unique.lua. lib/unique_keys.lua says how two functions can have the same key.
 --
 -- When a record takes a key over (delay.lua), the record that had it becomes the key's *predecessor*. Whichever record
 -- has the key from then on is its *follower*. When that is due, append.lua postpones it, unless `held` shows that the
@@ -103,18 +103,13 @@ local function replace_bytes(batch, before, new)
   return with_number(string.sub(batch, 1, before) .. new .. string.sub(batch, before + #new + 1), crc, CRC_AT)
 end
 
--- Returns the batch of a job that is due at `due_ms` instead of at its timestamp, as a follower is. If its expiry is
--- movable (expiry.py of jobs), that moves by as much. The record itself changes, so every reader sees it.
-local function with_moved_expiry(batch, due_ms)
-  local CODEC_AT, TIMESTAMP_AT, RECORD_AT = 23, 28, 62
-  local HEADER, DIGITS = '\20rb-expires\28' .. '0', 13 -- the name and the value each follow their length
-  local SEND_MS = 50 -- a job that is less late has only been on its way
-  local held_ms = due_ms - struct.unpack('>i8', batch, TIMESTAMP_AT)
-  if held_ms < SEND_MS or string.byte(batch, CODEC_AT) % 8 ~= 0 then return batch end
-
-  -- Skip the length, the attributes, two deltas, the key and the value: these may contain the bytes of the header.
+-- Returns where the value of the first record in a batch begins, and where its headers do; nil if it is compressed.
+local function locate_value(batch)
+  local CODEC_AT, RECORD_AT = 23, 62
+  if #batch < RECORD_AT or string.byte(batch, CODEC_AT) % 8 ~= 0 then return nil end
   local position = RECORD_AT
-  for field = 1, 6 do
+  local value_at
+  for field = 1, 6 do -- the length, the attributes, two deltas, the key and the value
     local zigzag = 0
     for shift = 0, 9 do
       local byte = string.byte(batch, position) or 0
@@ -122,10 +117,24 @@ local function with_moved_expiry(batch, due_ms)
       zigzag = zigzag + byte % 128 * 128 ^ shift
       if byte < 128 then break end
     end
+    value_at = position
     if field >= 5 and zigzag % 2 == 0 then position = math.min(position + zigzag / 2, #batch) end
   end
+  return value_at, position
+end
+
+-- Returns the batch of a job that is due at `due_ms` instead of at its timestamp, as a follower is. If its expiry is
+-- movable (expiry.py of jobs), that moves by as much. The record itself changes, so every reader sees it.
+local function with_moved_expiry(batch, due_ms)
+  local TIMESTAMP_AT = 28
+  local HEADER, DIGITS = '\20rb-expires\28' .. '0', 13 -- the name and the value each follow their length
+  local SEND_MS = 50 -- a job that is less late has only been on its way
+  local held_ms = due_ms - struct.unpack('>i8', batch, TIMESTAMP_AT)
+  if held_ms < SEND_MS then return batch end
+  local _, headers_at = locate_value(batch) -- the key and the value may contain the bytes of the header
+  if not headers_at then return batch end
   local TAIL_BYTES_MAX = 2048 -- bounds the work of `replace_bytes`. Only a few short headers follow
-  local _, before = string.find(batch, HEADER, math.max(position, #batch - TAIL_BYTES_MAX), true)
+  local _, before = string.find(batch, HEADER, math.max(headers_at, #batch - TAIL_BYTES_MAX), true)
   local old = before and string.match(string.sub(batch, before + 1, before + DIGITS), '^%d+$')
   local new = old and string.format('%.0f', old + held_ms)
   if not old or #old ~= DIGITS or #new ~= DIGITS then return batch end

@@ -9,7 +9,7 @@ running     part.py starts a runner.py for each queue, which connects these part
                                                                                    └──► endings.py
 
 scheduler.py   sends the jobs of schedules
-duplicates.py  `unique` keys, with false_duplicates.py and followers.py
+duplicates.py  `unique` keys, with followers.py
 lending/       a job that waits for the result of another one lends its slot
 limits/        `rate`, `max_running` and `max_running_per_key`
 outages/       jobs that wait for the end of an outage

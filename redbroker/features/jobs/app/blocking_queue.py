@@ -87,7 +87,7 @@ class BlockingQueue[V]:
         return self._queue._caller.ask_blocking(self._queue._build_request(value, reply=reply, **options))
 
     def cancel(self, unique: str) -> bool:
-        """Cancel the waiting job, or delete the schedule, that has this `unique` key. Return whether there was one.
+        """Cancel the waiting jobs, and delete the schedule, with this `unique` key. Return whether there was one.
 
         A job that runs or is finished is not cancelled. Raises KafkaError if the call fails.
         """

@@ -25,7 +25,6 @@ from redbroker.features.jobs.rules.records import (
     SENT_HEADER,
     TIME_LIMITS_HEADER,
 )
-from redbroker.features.jobs.rules.timetable import list_timetable_warnings
 from redbroker.features.jobs.storage.batches import HEADERS_MAX
 from redbroker.features.jobs.storage.option_rules import (
     check_unique,
@@ -128,12 +127,6 @@ def warn_of_worker_limits(record: EncodedRecord | ProducerRecord, schedule_name:
     """Log a warning once if a worker would reject a waiting job or a schedule, which Redis itself accepts."""
     if error := find_worker_error(len(record.headers), schedule_name, timetable):
         warn_once(f"Topic {record.topic}: a job or schedule cannot be stored with a kafka:// URL: {error.message}")
-
-
-def warn_of_timetable(every: Duration | None, tz: str) -> None:
-    """Log a warning once if `every` or `tz` does not do what it says. Raises ValueError if one is wrong."""
-    for warning in list_timetable_warnings(every, tz):
-        warn_once(warning)
 
 
 def check_user_headers(headers: Any) -> Any:

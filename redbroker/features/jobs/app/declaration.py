@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Protocol, overload
 
 from redbroker.app.retries import Retry
 from redbroker.base.durations import Duration
-from redbroker.features.jobs.app.checked_options import warn_of_timetable
 from redbroker.features.jobs.app.function import FunctionQueue, JobFunction
 from redbroker.features.jobs.app.job import Job, OnFailure
 from redbroker.features.jobs.app.limits.job_keys import KeyTemplate
@@ -16,7 +15,6 @@ from redbroker.features.jobs.app.signature import Signature
 from redbroker.features.jobs.app.worker import Target, declare_target
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited, check_level
 from redbroker.features.jobs.rules.records import Priority
-from redbroker.features.jobs.storage.option_rules import check_skip_if_busy
 
 if TYPE_CHECKING:
     from redbroker.features.jobs.app.options import QueueOptions
@@ -121,7 +119,7 @@ class FunctionDeclaration:
         expires: Duration | Inherited | None = INHERITED,
         every: Duration | None = None,
         tz: str = DEFAULT_ZONE,
-        skip_if_busy: bool = False,
+        skip_if_busy: bool = True,
         own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
@@ -145,7 +143,7 @@ class FunctionDeclaration:
         expires: Duration | Inherited | None = INHERITED,
         every: Duration | None = None,
         tz: str = DEFAULT_ZONE,
-        skip_if_busy: bool = False,
+        skip_if_busy: bool = True,
         own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
@@ -175,7 +173,7 @@ class FunctionDeclaration:
         expires      the default for its jobs: drop one that has not started within this duration after it is due
         every, tz    send a job without arguments again and again, as `Queue.every` does. These jobs have no
                      status and no result: `result` applies only to those that you send
-        skip_if_busy  with `every`: send no job while the previous one is unfinished
+        skip_if_busy  with `every`: send no job while the previous one is unfinished. False sends one each time
         own_process  run a synchronous function in child processes, which a cancellation kills
         on_failure   is called as `on_failure(job, arguments, error)` when a job has failed for good, with a dict of
                      the arguments that were sent. Default: as for the queue
@@ -198,8 +196,6 @@ class FunctionDeclaration:
         """
         queue = self._queue
         queue.options.get_priority_topic(priority)  # raises if the queue does not have this priority
-        if skip_if_busy:
-            check_skip_if_busy(every)
         limit = parse_limit(rate, max_running, max_running_per_key)
         level = check_level(
             timeout_s=timeout_s, soft_timeout_s=soft_timeout_s, own_process=own_process, result=result, expires=expires
@@ -248,8 +244,6 @@ class FunctionDeclaration:
                     expires=expires,
                     skip_if_busy=skip_if_busy,
                 )
-            else:
-                warn_of_timetable(every, tz)
             declared: JobFunction[..., Any, Any] = JobFunction(queue, function, function_name, signature, options)
             queue._job_functions.append(declared)
             return declared

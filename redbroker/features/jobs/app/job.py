@@ -41,7 +41,7 @@ class Job:
 
         @emails.worker()
         async def send(mail: Email, job: Job) -> None:
-            print(job.id, job.attempt, job.key, job.created_at)
+            print(job.id, job.attempt, job.key, job.sent_at)
     """
 
     __slots__ = ("_expects_outage", "attempt", "followed", "function", "is_last_attempt", "record", "set")
@@ -81,7 +81,7 @@ class Job:
         return [(name, value) for name, value in headers if name not in RESERVED_HEADERS]
 
     @property
-    def created_at(self) -> datetime:
+    def sent_at(self) -> datetime:
         """When the job was sent, or added to the outbox. For a job of a schedule, that is its scheduled time.
 
         It is the same in all attempts. A redrive sends the job anew.
@@ -94,9 +94,9 @@ class Job:
         return datetime.fromtimestamp(self.record.timestamp_ms / 1000, UTC)
 
     @property
-    def sent_at(self) -> datetime:
-        """When the job entered its queue, which equals `due_at`. For the time of `send`, use `created_at`."""
-        return self.due_at
+    def created_at(self) -> datetime:
+        """When the job was sent. It equals `sent_at`."""
+        return self.sent_at
 
     def report_progress(self, progress: Any) -> None:
         """Report how far the job is, for `SentJob.status`. It never waits, and works in any thread.

@@ -36,14 +36,13 @@ from redbroker.features.jobs.app.checked_options import (
     check_job_options,
     check_waiting_job,
     join_headers,
-    warn_of_timetable,
 )
 from redbroker.features.jobs.app.declaration import FunctionDeclaration
 from redbroker.features.jobs.app.job import OnFailure
 from redbroker.features.jobs.app.job_results import find_result_type
 from redbroker.features.jobs.app.limits.job_keys import build_missing_key_error
 from redbroker.features.jobs.app.plain import build_unsupported_error, prepare_kafka_group
-from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE, log_schedule
+from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE, check_zone, log_schedule
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.jobs.app.signature import UnknownCall
 from redbroker.features.jobs.app.stores import has_only_kafka_apis, uses_workers
@@ -61,8 +60,14 @@ from redbroker.features.jobs.rules.records import (
     UniqueUntil,
     parse_function_name,
 )
+from redbroker.features.jobs.rules.timetable import check_timetable
 from redbroker.features.jobs.storage.changes import STORE_TIMEOUT_S
-from redbroker.features.jobs.storage.option_rules import check_schedule_name, check_skip_if_busy, check_unique
+from redbroker.features.jobs.storage.option_rules import (
+    check_not_template,
+    check_schedule_name,
+    check_skipping_name,
+    check_unique,
+)
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.jobs.storage.repeated import call_with_retries
 
@@ -201,9 +206,10 @@ class Queue[V = bytes]:
           hooks are copied. If `pickle` cannot copy one, the log says so: set it in a synchronous hook.
         - A child writes to standard output, standard error and a `FileHandler` itself. Other log handlers that exist at
           the start get its records in the app, formatted in the child. Fields that JSON lacks arrive as strings.
-        - Global variables that a child changes stay there. So count Prometheus metrics in an async `around_job` hook.
-        - All children draw the same numbers from numpy: call `numpy.random.seed()` in a synchronous `around_process`
-          hook.
+        - Global variables that a child changes stay there. What it counts with `prometheus_client` reaches the app's
+          metrics within a second.
+        - Each child seeds the generators of `random`, numpy and PyTorch anew. For a seed of your own, set it in the
+          function, or in a synchronous `around_process` hook.
         - A child is killed with SIGKILL, so no `finally` runs in it. Async hooks see the cancellation. Programs that it
           has started are killed, too, unless they have detached themselves.
         - Children ignore Ctrl-C and SIGTERM, so jobs can finish. Then their hooks have 5 s. They die with the app.
@@ -290,7 +296,7 @@ class Queue[V = bytes]:
         result: bool | Duration | Inherited = INHERITED,
         every: Duration | None = None,
         tz: str = "UTC",
-        skip_if_busy: bool = False,
+        skip_if_busy: bool = True,
         timeout_s: Duration | Inherited | None = INHERITED,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
     ) -> SentJob:
@@ -303,13 +309,14 @@ class Queue[V = bytes]:
         delay, at     when the job can start: after a duration such as "30s", or at a time with a time zone
         expires       drop the job if it has not started by then: a duration that counts from when the job is due, or
                       a time with a time zone
-        unique        store nothing if an unfinished job has the same `unique` string and the same priority
+        unique        store nothing if an unfinished job has the same `unique` string, function and priority. If the
+                      string begins with `shared:`, a job of any function counts
         unique_until  with "start", a job that has started does not count for `unique`: this one runs after its end
         priority      high, normal or low, if the queue has priorities
         result        store the state of the job and what it returns, for `SentJob` and `app.job(id)`. They are kept
                       for an hour after its end, or for a duration such as "1d"
         every, tz     store a schedule that sends the job again and again, as `Queue.every` does. `unique` is its name
-        skip_if_busy  with `every`: send no job while the previous one is unfinished
+        skip_if_busy  with `every`: send no job while the previous one is unfinished. False sends one each time
         timeout_s, soft_timeout_s  the time limits of each attempt at this job: see `Queue.worker`
 
         An `INHERITED` option is that of the job's function, or else of the queue. None or False switches it off.
@@ -339,8 +346,8 @@ class Queue[V = bytes]:
             result = self.options.defaults.result if every is None else False  # a schedule has none
         self.sender.note_thread_send()
         has_limits = timeout_s is not INHERITED or soft_timeout_s is not INHERITED
-        has_times = delay is not None or at is not None or expires is not None or every is not None or tz != "UTC"
-        has_state = result or unique is not None or unique_until != "end" or skip_if_busy
+        has_times = delay is not None or at is not None or expires is not None or every is not None
+        has_state = result or unique is not None or unique_until != "end"
         if not (has_times or has_state or has_limits or headers) and CURRENT_CALL.get() is None:  # most jobs
             sent = await self._append_job(self.options.get_priority_topic(priority), value, key, ())
             return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
@@ -358,10 +365,7 @@ class Queue[V = bytes]:
             timeout_s=timeout_s,
             soft_timeout_s=soft_timeout_s,
         )
-        if skip_if_busy:
-            check_skip_if_busy(every, options.unique)
-        if every is None and tz != "UTC":
-            warn_of_timetable(every, tz)
+        check_not_template(unique, value)
         needs_redbroker = delay is not None or at or unique or result
         if needs_redbroker and self.sender.late_start is not None:  # only the brokers know whether they support it
             await self.sender.encode(options.topic, value, key=options.key, headers=options.headers)  # waits for them
@@ -391,9 +395,11 @@ class Queue[V = bytes]:
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")
             if unique_until != "end":
-                raise ValueError("A schedule cannot have unique_until. Fix: remove it, or use skip_if_busy=True.")
+                raise ValueError("A schedule cannot have unique_until. Fix: remove it.")
             check_schedule_name(unique)
-            warn_of_timetable(every, tz)
+            if skip_if_busy:
+                check_skipping_name(unique)
+            check_timetable(every, tz)
             check_expiry_duration(expires)
             headers = options.headers
             if options.expiry or options.time_limits:
@@ -562,6 +568,7 @@ class Queue[V = bytes]:
         if unfit_names := options.keys() & {"every", "tz", "skip_if_busy", "unique_until"}:
             raise ValueError(f"A job of a set cannot have {min(unfit_names)}=. Fix: remove it.")
         checked = check_job_options(self.options, **options)
+        check_not_template(checked.unique, value)
         key = checked.key.encode() if isinstance(checked.key, str) else checked.key
         if key is None and self._uses_keys:
             key = self._build_key(value)
@@ -584,7 +591,7 @@ class Queue[V = bytes]:
         unique: str,
         tz: str = DEFAULT_ZONE,
         expires: Duration | Inherited | None = INHERITED,
-        skip_if_busy: bool = False,
+        skip_if_busy: bool = True,
         key: str | bytes | None = None,
         headers: Any = (),
         priority: Priority = "normal",
@@ -596,13 +603,13 @@ class Queue[V = bytes]:
             reports.every("0 3 * * *", Report("daily"), unique="daily-report")
 
         every    as for cron, "0 3 * * *" for each day at 3:00, or an interval, such as "15m"
-        tz       the time zone for cron, such as "Europe/Berlin"
+        tz       the time zone for cron, such as "Europe/Berlin". It is required if Django's zone gives other times
         expires  drop a job that has not started within this duration after its time
         unique   the name of the schedule. A schedule with the same name is replaced. `cancel` deletes it
         timeout_s, soft_timeout_s  the time limits of its jobs, as for `send`
 
-        With `skip_if_busy=True`, no job is sent while the previous one waits, runs, or waits for a retry. Each job then
-        has the name of the schedule as its `unique` key.
+        No job is sent while the previous one waits, runs, or waits for a retry: each job has the name of the schedule
+        as its `unique` key. With `skip_if_busy=False`, one is sent at each time, and they can run side by side.
 
         Raises ValueError if an argument is wrong, or if another priority has a schedule with this name. Raises
         RuntimeError if the app is running: use `send` with `every=` then.
@@ -615,11 +622,12 @@ class Queue[V = bytes]:
         """
         if self.sender.is_running:
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
-        warn_of_timetable(every, tz)  # raises if one of them is wrong
+        check_timetable(every, tz)
         check_unique(unique)
+        check_not_template(unique, value)
         level = check_level(expires=expires, timeout_s=timeout_s, soft_timeout_s=soft_timeout_s)
         if skip_if_busy:
-            check_skip_if_busy(every, unique)
+            check_skipping_name(unique)
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):
             raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")
@@ -642,12 +650,13 @@ class Queue[V = bytes]:
 
     @runs_in_app_loop
     async def cancel(self, unique: str) -> bool:
-        """Cancel the waiting job, or delete the schedule, that has this `unique` key. Return whether there was one.
+        """Cancel the waiting jobs, and delete the schedule, with this `unique` key. Return whether there was one.
 
             was_cancelled = await emails.cancel("invoice-42")
 
-        A job waits for its time, for a free worker, or for its next attempt. One that runs or is finished is not
-        cancelled. Raises KafkaError if the call fails, and RuntimeError if the topic of the queue was deleted.
+        This includes the jobs of all functions and priorities. A job waits for its time, for a free worker, or for its
+        next attempt. One that runs or is finished is not cancelled. Raises KafkaError if the call fails, and
+        RuntimeError if the topic of the queue was deleted.
         """
         await self.sender.wait_for_start()
         job_uses.note_use(self.name, unique)
@@ -696,14 +705,16 @@ class Queue[V = bytes]:
     async def begin(self) -> None:
         """Check the topics, store the declared schedules, and set those configs of the share group that are not set.
 
-        Raises ValueError if a topic of the queue is compacted.
+        Raises ValueError if a topic of the queue is compacted, or if the time zone of a schedule is unclear.
         """
         self._check_not_compacted()
         if self.workers:
             self._warn_of_unread_priorities()
         for schedule in self.schedules:
+            description = self.name, schedule["unique"], schedule["every"], schedule["tz"], self.sender.clock.now_ms()
+            check_zone(*description)
             await self.send(**schedule)
-            log_schedule(self.name, schedule["unique"], schedule["every"], schedule["tz"], self.sender.clock.now_ms())
+            log_schedule(*description)
         store = self._waiting_jobs.store
         if store.has_only_kafka_apis:
             return

@@ -1,4 +1,4 @@
-"""Says at the start when each declared schedule runs, and warns if its author may have meant Django's time zone."""
+"""Says at the start when each declared schedule runs, and refuses one that may be meant in Django's time zone."""
 
 import logging
 import sys
@@ -21,24 +21,26 @@ SAMPLE_STEP_MS = (15 * 24 + 1) * 3_600_000
 
 
 def log_schedule(queue: str, name: str, every: Duration, tz: str, now_ms: int) -> None:
-    """Log the next time of a schedule. Warn if it has no `tz`, and would have other times in Django's zone."""
+    """Log the next time of a schedule."""
     times, _ = split_timetable(encode_timetable(every, tz))
     is_cron = " " in times
     zone = tz if is_cron else "UTC"
     next_ms = find_next_time_ms(times, zone, now_ms)
     next_time = datetime.fromtimestamp(next_ms / 1000, load_time_zone(zone))
     log.info("Queue %s: the next time of the schedule %s is %s %s.", queue, name, f"{next_time:%Y-%m-%d %T}", zone)
+
+
+def check_zone(queue: str, name: str, every: Duration, tz: str, now_ms: int) -> None:
+    """Raise ValueError if a schedule has no `tz`, and would have other times in Django's zone than in UTC."""
+    times, _ = split_timetable(encode_timetable(every, tz))
+    is_cron = " " in times
     if not (is_cron and tz is DEFAULT_ZONE):
         return
     django_zone = _get_django_zone()
     if django_zone and _differs_from_utc(times, django_zone, now_ms):
-        log.warning(
-            "Queue %s: the schedule %s (%s) runs in UTC, but Django's TIME_ZONE is %s. Fix: pass"
-            ' tz=settings.TIME_ZONE, or tz="UTC" to keep its times.',
-            queue,
-            name,
-            times,
-            django_zone,
+        raise ValueError(
+            f"Queue {queue}: the schedule {name} ({times}) would run in UTC, but Django's TIME_ZONE is {django_zone}."
+            ' Fix: pass tz=settings.TIME_ZONE, or tz="UTC".'
         )
 
 

@@ -21,7 +21,6 @@ from redbroker.engine import Engine
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key
 from redbroker.features.jobs.app.checked_options import warn_of_worker_limits
-from redbroker.features.jobs.app.false_duplicates import FalseDuplicates
 from redbroker.features.jobs.app.send_batches import SendBatches, TimeLimits
 from redbroker.features.jobs.app.stores import find_state_master, get_queue_store, get_store_timeout_s
 from redbroker.features.jobs.rules.records import NO_OFFSET, UNIQUE_PARTITION, UNTIL_START, digest_value
@@ -87,7 +86,6 @@ class WaitingJobs:
         # By id, the origin and the digest of each unique job with `result=` whose send has not stored its state yet.
         self._unregistered: dict[str, tuple[Origin, str]] = {}
         self._late_registrations = TaskSet()
-        self._false_duplicates = FalseDuplicates(options.name)
 
     async def add(
         self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
@@ -139,8 +137,6 @@ class WaitingJobs:
             )
             raise DeliveryError(error.code, error.message, failed_record) from error
         self._unregistered.pop(id, None)
-        if location.id != id and self._options.value_type is bytes:  # a queue with `value=` has no functions
-            self._false_duplicates.check(self._sender, self.store, record.value, location)
         return location
 
     async def _send(self, destination: Hashable, job: NewJob) -> RecordLocation:

@@ -7,15 +7,15 @@
 -- If the schedule is now the first one that is due, a notification is published on the channel `schedules`. Processes
 -- look at the others when the first one is due.
 --
--- With a `group`, the record has `name` as its unique key. If the group has not finished another record with that key,
--- only the schedule is replaced, and `done` is 2.
+-- With a `group`, the record has `name` as its unique key. If the group has not finished another job of its function
+-- with that key, only the schedule is replaced, and `done` is 2.
 --
 -- KEYS     state shares delayed delayed_batches schedules schedule_times
--- OPTIONAL held unique
+-- OPTIONAL held unique log epochs
 -- ARGV     topic_id name known_value value id batch group
 -- RETURNS  done
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges delayed write_for_wait
+-- USES     wrong_topic clock share_ranges delayed unique_keys write_for_wait
 
 local stored_topic_id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
 if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
@@ -39,10 +39,20 @@ else
 end
 local unique_key = ''
 if group ~= '' then
-  local offset = tonumber(string.match(redis.call('HGET', unique, name) or '', '^%S+ (%-?%d+)') or '')
-  if offset == -1 then return 2 end -- not in the log yet
-  if offset and not is_finished(shares, group, held, tonumber(first_offset or local_start), offset) then return 2 end
-  unique_key = name
+  local function find_owner(key)
+    local owner_id, offset = string.match(redis.call('HGET', unique, key) or '', '^(%S+) (%-?%d+)')
+    if not owner_id then return nil end
+    local is_in_log = offset ~= '-1'
+    if is_in_log and is_finished(shares, group, held, tonumber(first_offset or local_start), tonumber(offset)) then
+      return nil
+    end
+    return owner_id, offset
+  end
+  local function load_batch(owner_id, offset)
+    return load_owner_batch(delayed_batches, log, epochs, owner_id, offset)
+  end
+  unique_key = choose_unique_key(unique, name, batch, find_owner, load_batch)
+  if find_owner(unique_key) then return 2 end
   redis.call('HSET', unique, unique_key, id .. ' -1')
 end
 if batch ~= '' then

@@ -106,7 +106,6 @@ class RemoteStore:
     add_many = forward_to_worker(Calls.add_many)
     has_delayed = forward_to_worker(Calls.has_delayed)
     now_ms = forward_to_worker(Calls.now_ms)
-    compare_unique = forward_to_worker(Calls.compare_unique)
     release_awaited = forward_to_worker(Calls.release_awaited)
     register = forward_to_worker(Calls.register)
     register_many = forward_to_worker(Calls.register_many)

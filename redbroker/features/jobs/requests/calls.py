@@ -48,7 +48,6 @@ LOADING_CALLS = (
     "scheduled",
     "send_due",
     "find",
-    "compare_unique",
     "cancel",
     "cancel_unique",
     "read_unsent",

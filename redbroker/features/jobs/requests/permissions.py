@@ -18,7 +18,7 @@ READER_PERMISSIONS = (Permission.READ_TOPIC,)
 MEMBER_PERMISSIONS = (Permission.READ_GROUP, Permission.READ_TOPIC)
 CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     "create": (Permission.DESCRIBE_TOPIC, Permission.DESCRIBE_CONFIGS_GROUP),
-    **dict.fromkeys(("add", "add_many", "compare_unique", "register", "register_many"), SENDER_PERMISSIONS),
+    **dict.fromkeys(("add", "add_many", "register", "register_many"), SENDER_PERMISSIONS),
     "has_delayed": SENDER_PERMISSIONS,
     "now_ms": READER_PERMISSIONS,  # a caller needs these for its reply, too
     # A schedule can replace another one, and its jobs use the quota of the members.

@@ -62,6 +62,12 @@ def read_set_header(record: ConsumerRecord) -> tuple[SetId, str] | None:
     return set_id, token
 
 
+def hash_unique_key(unique: str, final_function: str) -> str:
+    """Return the unique key of a set as open_set.lua takes it. Each final function has its own, unless `shared:`."""
+    key_hash = hash_to_id("unique", unique)
+    return key_hash if unique.startswith("shared:") else key_hash + hash_to_id("function", final_function)
+
+
 def hash_to_id(*parts: str | bytes | int) -> str:
     """Return a string in the form of a generated id, which is the same for the same parts in each process."""
     return hashlib.blake2b(ascii(parts).encode(), digest_size=ID_CHARACTERS // 2).hexdigest()

@@ -11,6 +11,7 @@ from redbroker.base.durations import Duration, to_ms
 from redbroker.base.units import parse_time_ms
 
 INTERVAL_MS_MIN = 1_000
+HOUR_MS = 3_600_000
 ZONE_NAME = re.compile(r"[!-~]{0,100}")
 CRON_STEP = re.compile(r"/(\d+)")
 CRON_FIELDS_FROM_LAST = (("days", 7), ("months", 12), ("days", 31), ("hours", 24), ("minutes", 60), ("seconds", 60))
@@ -39,26 +40,23 @@ def _to_interval_ms(every: Duration) -> int:
     return interval_ms
 
 
-def list_timetable_warnings(every: Duration | None, tz: str) -> list[str]:
-    """Return a warning for each part of `every` and `tz` that is accepted, but does not do what it says."""
-    if every is None:
-        return [] if tz == "UTC" else [f"tz = {tz!r} has no effect without every=. Fix: remove it."]
+def check_timetable(every: Duration, tz: str) -> None:
+    """Raise ValueError if `every` or `tz` is wrong, or if the schedule would run at other times than it says."""
     times, _ = split_timetable(encode_timetable(every, tz))
     if " " not in times:
-        if tz == "UTC":
-            return []
-        return [
-            f"tz = {tz!r} has no effect on the interval every = {every!r}, which counts from 1970 in UTC. Fix: remove"
-            ' tz, or write the times as for cron, such as every="0 3 * * *".'
-        ]
-    warnings = []
+        fits_each_zone = HOUR_MS % _to_interval_ms(every) == 0
+        if tz != "UTC" and not fits_each_zone:
+            raise ValueError(
+                f"tz = {tz!r} has no effect on the interval every = {every!r}, which counts from 1970 in UTC. Fix:"
+                ' remove tz, or write the times as for cron, such as every="0 3 * * *".'
+            )
+        return
     for field, (unit, size) in zip(reversed(times.split()), CRON_FIELDS_FROM_LAST, strict=False):
         if any(int(step) > size for step in CRON_STEP.findall(field)):
-            warnings.append(
+            raise ValueError(
                 f"every = {every!r}: a step above {size} {unit} matches only the first value of {field!r}. Fix: write"
                 ' an interval, such as every="90m".'
             )
-    return warnings
 
 
 def split_timetable(timetable: str) -> tuple[str, str]:

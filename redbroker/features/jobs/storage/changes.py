@@ -125,7 +125,8 @@ class QueueChanges:
     async def cancel(self, name: str) -> Changed:
         """Cancel the jobs, and delete the schedule, that an operator has named by a unique key, an id or a record.
 
-        There can be several jobs, because each priority has its own unique keys. The id of a job set cancels that set.
+        There can be several jobs, because each priority and each function has its own unique keys. The id of a job set
+        cancels that set.
         """
         if location := self.locate_set(name):
             topic, set_id = location
@@ -196,10 +197,8 @@ class QueueChanges:
         delayed = self._engine.delayed
         has_cancelled = False
         for topic in topics:
-            job_id = await call_with_retries(
-                partial(delayed.find_id_by_unique_key, topic, UNIQUE_PARTITION, unique), self._timeout_s
-            )
-            if job_id:
+            find_owners = partial(delayed.find_unique_owners, topic, UNIQUE_PARTITION, unique)
+            for job_id in await call_with_retries(find_owners, self._timeout_s):
                 has_cancelled |= await self._cancel_unstarted(topic, UNIQUE_PARTITION, unique, job_id)
             unschedule = partial(self._parts.schedules.delete, topic, unique, id=new_id())
             has_cancelled |= await call_with_retries(unschedule, self._timeout_s)
@@ -408,9 +407,8 @@ class QueueChanges:
         topics = {topic.name: topic for topic in self.topics}
         locations = []
         for topic in topics.values():
-            job_id = await self._engine.delayed.find_id_by_unique_key(topic, UNIQUE_PARTITION, name)
-            if job_id:
-                locations.append(RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=name))
+            job_ids = await self._engine.delayed.find_unique_owners(topic, UNIQUE_PARTITION, name)
+            locations += [RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=name) for job_id in job_ids]
         if match := RECORD_NAME.fullmatch(name):
             topic_name, partition, offset = match.groups()
             if topic_name in topics and int(partition) < topics[topic_name].partitions:

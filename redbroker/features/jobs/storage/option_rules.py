@@ -4,6 +4,10 @@ Two kinds of limits exist. Those of Redis apply on every path. Those of workers 
 others. An app that uses Redis directly can exceed them, and gets a warning.
 """
 
+import re
+
+from pydantic_core import from_json
+
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
 from redbroker.features.jobs.storage.batches import HEADERS_MAX
@@ -12,12 +16,32 @@ SCHEDULES_MAX = 10_000
 """A worker stores no further schedule in a topic that has so many."""
 SCHEDULE_CHARACTERS_MAX = UNIQUE_KEY_BYTES_MAX
 """The longest name, and the longest timetable, of a schedule that a worker stores. `Calls.schedule` declares it."""
+TEMPLATE_FIELD = re.compile(r"\{(\w+)[}.\[:!]")
 
 
 def check_unique(unique: object) -> None:
     """Raise ValueError unless `unique` is a string that is not empty."""
     if not (isinstance(unique, str) and unique):
         raise ValueError(f"unique = {unique!r} is wrong: it is a string, as in unique='invoice-42'.")
+
+
+def check_not_template(unique: str | None, value: object) -> None:
+    """Raise ValueError if the unique key of a job names an argument in braces, as if an f-string had lost its f.
+
+    All jobs would have the same key, and all but one be dropped. Braces that come from an argument are no such slip.
+    """
+    if not (unique and "{" in unique and isinstance(value, bytes)):
+        return
+    try:
+        arguments = from_json(value)["arguments"].keys()
+    except ValueError, TypeError, KeyError, AttributeError:  # it calls no function
+        return
+    for field in TEMPLATE_FIELD.finditer(unique):
+        if field[1] in arguments and field[0].encode() not in value:
+            raise ValueError(
+                f"Unlike key=, unique= is no template, so all jobs would have the same key. Fix: fill in {field[1]}"
+                f" when you send, as in options(unique=f{unique!r})."
+            )
 
 
 def check_unique_until(unique_until: object, unique: str | None) -> None:
@@ -28,14 +52,11 @@ def check_unique_until(unique_until: object, unique: str | None) -> None:
         raise ValueError("unique_until needs a key. Fix: add one, as in unique='index:42'.")
 
 
-def check_skip_if_busy(every: object, schedule_name: str = "") -> None:
-    """Raise ValueError unless there is a schedule whose name can be the unique key of its jobs."""
-    if every is None:
-        raise ValueError("skip_if_busy needs every=. Fix: remove it. To skip a job that you send, use unique=.")
+def check_skipping_name(schedule_name: str) -> None:
+    """Raise ValueError unless the name of a schedule that skips while it is busy can be the unique key of its jobs."""
     if len(schedule_name.encode(errors="replace")) > UNIQUE_KEY_BYTES_MAX:
         raise ValueError(
-            f"With skip_if_busy, the name of a schedule has at most {UNIQUE_KEY_BYTES_MAX:,} bytes. Fix: pass a"
-            " shorter one as unique=."
+            f"The name of a schedule has at most {UNIQUE_KEY_BYTES_MAX:,} bytes. Fix: pass a shorter one as unique=."
         )
 
 

@@ -23,10 +23,9 @@ from redbroker.features.jobs.rules.timetable import (
     find_next_time_ms,
     split_timetable,
 )
-from redbroker.features.jobs.rules.unique_purpose import read_purpose
 from redbroker.features.jobs.storage.batches import BYTES_MAX, HEADERS_MAX, has_key
 from redbroker.features.jobs.storage.changes import STORE_TIMEOUT_S, QueueChanges
-from redbroker.features.jobs.storage.option_rules import check_skip_if_busy
+from redbroker.features.jobs.storage.option_rules import check_skipping_name
 from redbroker.features.jobs.storage.origin import Origin, encode_no_result
 from redbroker.features.jobs.storage.parking import (
     advance_key_lines,
@@ -233,19 +232,6 @@ class RedisStore(RedisSets):
         """Return the time of the Redis server that has the first partition of a topic, in ms since 1970."""
         return await self._delayed.now_ms(topic)
 
-    async def compare_unique(self, topic: Topic, id: str, unique: str, purpose: str) -> tuple[str, bool] | None:
-        """Return the function of a job with a unique key, and whether its `Purpose` has this digest; or None."""
-        location = RecordLocation(topic, UNIQUE_PARTITION, id, NO_OFFSET, unique)
-        job = await self._load_unique_job(location, NO_OFFSET)
-        if job is None:
-            status, offset = await self._delayed.find(location, self._queue)
-            if status in ("unfinished", "finished"):
-                job = await self._load_unique_job(location, offset)
-        stored_purpose = None if job is None else read_purpose(job.value, unique)
-        if stored_purpose is None:
-            return None
-        return stored_purpose.function, stored_purpose.digest == purpose
-
     async def register(
         self,
         topic: Topic | None,
@@ -366,7 +352,7 @@ class RedisStore(RedisSets):
         from now. A later one must have been stored while the clock of Redis was wrong.
         """
         if skip_if_busy:
-            check_skip_if_busy(text, name)
+            check_skipping_name(name)
             data = mark_skip_if_busy(data)
         other_topics = [other for other in self._changes.topics if other.name != topic.name]
         replaced = await self._schedules.find(topic, name)
@@ -448,8 +434,7 @@ class RedisStore(RedisSets):
 
     async def _cancel_expired_job(self, topic: Topic, schedule_name: str) -> None:
         """Cancel the last job of a schedule if it has expired. It will not run, so the next one must not be skipped."""
-        job_id = await self._delayed.find_id_by_unique_key(topic, UNIQUE_PARTITION, schedule_name)
-        if job_id:
+        for job_id in await self._delayed.find_unique_owners(topic, UNIQUE_PARTITION, schedule_name):
             await self._changes.cancel_if_expired(RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=schedule_name))
 
     def watch_schedules(self, topic: Topic) -> Wait:

@@ -1,6 +1,7 @@
 """Makes the job of a schedule.
 
-With `skip_if_busy`, each job has the name of its schedule as its unique key. A header in the stored batch says so.
+With `skip_if_busy`, each job has the name of its schedule as its unique key. A header in the stored batch says so. A
+schedule without it sends a job each time, also if it was stored when that was the default.
 """
 
 from typing import TYPE_CHECKING

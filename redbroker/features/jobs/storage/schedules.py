@@ -172,12 +172,12 @@ class Schedules:
     ) -> Firing:
         """Run a schedule once as `fire` does, with a record that has this `id`, and `name` as its unique key.
 
-        If the group has not finished another record with that key, this only sets the next time.
+        If the group has not finished another job of its function with that key, this only sets the next time.
         """
         keys = self._partition_keys(topic)
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, SCHEDULES_PARTITION), group)
         await check_writable(self._pressure, topic, keys)
-        script_keys = (*_list_script_keys(keys), share_keys.held, keys.unique)
+        script_keys = (*_list_script_keys(keys), share_keys.held, keys.unique, keys.log, keys.epochs)
         advanced = seen._replace(next_ms=next_ms)
         args = (topic.hex, name, seen.pack(), advanced.pack(), id, batch, group)
         reply: int = await self._write(topic, "set_schedule", script_keys, args)

@@ -176,14 +176,6 @@ class Calls(Protocol):
     async def now_ms(self, topic: Topic) -> int:
         """Return the time of the Redis server that has the first partition of a topic, in ms since 1970."""
 
-    async def compare_unique(
-        self, topic: Topic, id: Id, unique: BoundedString, purpose: Digest
-    ) -> tuple[str, bool] | None:
-        """Return the function of a job with a unique key, and whether its `Purpose` has this digest; None if unknown.
-
-        It does not return the stored digest, because a sender may lack the permission to read jobs.
-        """
-
     async def register(
         self,
         topic: Topic | None,

@@ -74,7 +74,7 @@ def fill(teams: Teams, name: str) -> dict[str, str]:
             delayed = await queue.send("secret 3", delay="1h")
             awaited = await queue.send("secret 4", delay="2h", result=True)
             await queue.send("earlier", delay="3h", unique="text")
-            await queue.send("extra", every="0 3 1 1 *", unique="nightly")
+            await queue.send("extra", every="0 3 1 1 *", unique="nightly", skip_if_busy=False)
             engine = app.connection.engine
             share = engine.shares.of(engine.topics.all()[name], 0, name)
             assert (await share.acquire("m", ShareLimits(lock_ms=600_000), end=1, max_records=1, begin=0)).ranges

@@ -83,8 +83,8 @@ SCHEDULE_OPTIONS = RECORD_OPTIONS | {
         *refused(ValueError, "1ms", "", "\n", "* * *", "0 0 31 2 *", f"{EVERY_SECOND}\0"),
     ],
     "unique": [
-        *accepted("{}\n", "{}" + "ü" * 997),
-        *refused(ValueError, None, "", 7),
+        *accepted("{}\n", "{}" + "ü" * 498),
+        *refused(ValueError, None, "", 7, "{}" + "ü" * 499),
         *refused(KafkaError, "{}\ud800"),
     ],
     "tz": accepted("UTC\n", "Moon base", "", None, "x" * 2_000),  # an interval ignores it
@@ -215,7 +215,7 @@ async def test_a_stored_schedule_with_a_line_end_runs(valkey: Server, text: str)
 @pytest.mark.parametrize(
     "options",
     [
-        {"every": "1s", "unique": "x" * 1_001},
+        {"every": "1s", "unique": "x" * 1_001, "skip_if_busy": False},
         {"every": "0," * 500 + "0-59 * * * * *", "unique": "x"},
         {"delay": 1, "headers": [("a", "b")] * 1_001},
     ],

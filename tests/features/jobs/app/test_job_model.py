@@ -87,8 +87,8 @@ async def test_drawn_jobs_do_what_the_model_says(seed: int) -> None:
     queue = app.queue("work", on_failure=lambda job, arguments, error: failures.append((job.id, job.attempt)))
 
     async def work(job: Job, failure_count: int) -> None:
-        assert job.sent_at == job.due_at
-        times_s = (t.clock.now_s(), job.created_at.timestamp(), job.due_at.timestamp())
+        assert job.sent_at == job.created_at
+        times_s = (t.clock.now_s(), job.sent_at.timestamp(), job.due_at.timestamp())
         runs[job.id].append((job.attempt, job.is_last_attempt, *(time_s - zero_s for time_s in times_s)))
         if job.attempt <= failure_count:
             raise rng.choice([ValueError(), TryAgain(BACKOFF_S)])
@@ -207,7 +207,7 @@ async def test_the_times_of_a_job_in_the_outbox_count_from_when_it_is_added(valk
         await until(lambda: jobs and app.health()["queues"][0]["expired"])
     database.dispose()
     [job] = jobs
-    assert job.id == timely_id and job.created_at <= added_at < job.due_at == job.sent_at
+    assert job.id == timely_id and job.sent_at <= added_at < job.due_at
 
 
 @pytest.mark.virtual_time

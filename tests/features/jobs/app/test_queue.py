@@ -431,7 +431,7 @@ async def test_the_id_of_a_job_is_the_same_for_sender_and_worker() -> None:
         assert sorted(each[0] for each in seen) == sorted(each.id for each in sent)
         for _, headers, key, sent_ms in seen:
             assert (headers, key) == ([("a", b"b")], "k")
-            assert sent_ms in (began_ms, began_ms + 10_000)
+            assert sent_ms == began_ms
 
 
 # --- schedules ---------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("django_zone", "options", "next_time", "warns"),
+    ("django_zone", "options", "next_time", "is_refused"),
     [
         ("Europe/Moscow", {"every": "30 9 * * *"}, "09:30:00 UTC", True),
         ("Europe/Moscow", {"every": "30 9 * * *", "tz": "UTC"}, "09:30:00 UTC", False),
@@ -25,13 +25,13 @@ pytestmark = pytest.mark.slow
         (None, {"every": "30 9 * * *"}, "09:30:00 UTC", False),
     ],
 )
-async def test_a_start_names_the_next_time_and_warns_of_another_zone(
+async def test_a_start_names_the_next_time_and_refuses_an_unclear_zone(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     django_zone: str | None,
     options: Any,
     next_time: str,
-    warns: bool,
+    is_refused: bool,
 ) -> None:
     monkeypatch.setattr(conf, "settings", conf.LazySettings())
     conf.settings.configure()
@@ -40,6 +40,10 @@ async def test_a_start_names_the_next_time_and_warns_of_another_zone(
     caplog.set_level("INFO")
     app = RedBroker()
     app.queue("mails").function(name="greet", **options)(lambda: None)
+    if is_refused:
+        with pytest.raises(ValueError, match=r"tz=settings\.TIME_ZONE"):
+            async with app.test():
+                pass
+        return
     async with app.test(start=datetime(2030, 1, 1, tzinfo=UTC)):
         assert f"schedule greet is 2030-01-01 {next_time}." in caplog.text
-        assert ("tz=settings.TIME_ZONE" in caplog.text) == warns

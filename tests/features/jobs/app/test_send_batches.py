@@ -236,14 +236,15 @@ async def test_a_unique_job_has_its_status_although_its_sender_is_cancelled(
         engine: Any = app.connection.engine
         await first.options(unique="earlier", delay=60).send()  # after it, a sender makes its own calls
         monkeypatch.setattr(RedisStore, call, cancel_sender)
-        sending = asyncio.create_task(first.options(unique="key", delay=60).send())
+        sending = asyncio.create_task(first.options(unique="shared:key", delay=60).send())
         await asyncio.wait([sending])
         assert sending.cancelled()
         if has_duplicate:
-            duplicate = await second.options(unique="key").send()
+            duplicate = await second.options(unique="shared:key").send()
             job = app.job(duplicate.id)
         else:
-            job = app.job(await engine.delayed.find_id_by_unique_key(engine.topics.get("numbers"), 0, "key"))
+            [job_id] = await engine.delayed.find_unique_owners(engine.topics.get("numbers"), 0, "shared:key")
+            job = app.job(job_id)
             await queue._waiting_jobs._late_registrations.wait()
         status = await job.status()
         assert status is not None

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 
 CALLS = [name for name in vars(Calls) if not name.startswith("_")]
-SENDING = {"add", "add_many", "has_delayed", "compare_unique", "register", "register_many"}
+SENDING = {"add", "add_many", "has_delayed", "register", "register_many"}
 SENDING |= {"open_set", "add_members", "close_set", "read_unsent", "mark_sent"}
 DENIED = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 

@@ -10,9 +10,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from redbroker.features.jobs.rules.timetable import (
+    check_timetable,
     encode_timetable,
     find_next_time_ms,
-    list_timetable_warnings,
     split_timetable,
 )
 
@@ -76,20 +76,19 @@ def test_time_zones_are_known_where_the_system_has_none() -> None:
 @pytest.mark.parametrize(
     ("every", "tz", "expected"),
     [
-        (None, "Mars/X", "no effect without every="),
         ("1d", BERLIN, "no effect on the interval"),
         ("*/90 * * * *", "UTC", "above 60 minutes"),
         ("0 */36 * * *", BERLIN, "above 24 hours"),
     ],
 )
-def test_what_has_no_effect_gets_a_warning(every: str | None, tz: str, expected: str) -> None:
-    [warning] = list_timetable_warnings(every, tz)
-    assert expected in warning
+def test_times_that_are_not_what_they_say_are_refused(every: str, tz: str, expected: str) -> None:
+    with pytest.raises(ValueError, match=expected):
+        check_timetable(every, tz)
 
 
-@pytest.mark.parametrize(("every", "tz"), [(None, "UTC"), ("90m", "UTC"), ("*/60 */2 * * *", BERLIN)])
-def test_ordinary_times_get_no_warning(every: str | None, tz: str) -> None:
-    assert list_timetable_warnings(every, tz) == []
+@pytest.mark.parametrize(("every", "tz"), [("15m", BERLIN), ("90m", "UTC"), ("*/60 */2 * * *", BERLIN)])
+def test_ordinary_times_are_accepted(every: str, tz: str) -> None:
+    check_timetable(every, tz)
 
 
 def test_a_short_interval_is_reported_as_it_was_written() -> None:

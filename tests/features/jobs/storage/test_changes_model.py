@@ -180,7 +180,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from(["a", "news"]), priority=priorities, every=st.sampled_from([4, 5]))
     def schedule(self, name: str, priority: str, every: int) -> None:
-        self.run(self.queue.send(name, every=every, unique=name, priority=self.priority(priority)))
+        self.run(self.queue.send(name, every=every, unique=name, priority=self.priority(priority), skip_if_busy=False))
         self.model.schedule(name, self.priority(priority), every)
 
     @rule(text=st.sampled_from(["a", "b", "news"]))

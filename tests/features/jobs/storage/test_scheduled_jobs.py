@@ -1,7 +1,8 @@
-"""A schedule with `skip_if_busy` sends no job while its previous one is unfinished."""
+"""A schedule sends no job while its previous one is unfinished, unless it asks for each time."""
 
 import asyncio
 import random
+from typing import Any
 
 import pytest
 
@@ -29,14 +30,14 @@ async def test_each_job_is_sent_at_the_first_time_after_the_end_of_the_last(decl
             raise ValueError("a dead letter is finished, too")
 
     if declared_by == "function":
-        queue.function(every="1m", skip_if_busy=True)(fetch)
+        queue.function(every="1m")(fetch)
     else:
         function = queue.function(fetch)
     if declared_by == "every":
-        queue.every("1m", b'{"function":"fetch","arguments":{}}', unique="inbox", skip_if_busy=True)
+        queue.every("1m", b'{"function":"fetch","arguments":{}}', unique="inbox")
     async with app.test() as t:
         if declared_by == "send":
-            await function.options(every="1m", unique="inbox", skip_if_busy=True).send()
+            await function.options(every="1m", unique="inbox").send()
         await t.advance(2400)
         assert t.failures
     assert len(runs) > 5
@@ -50,7 +51,7 @@ async def test_an_operator_gets_no_second_job_while_one_runs(valkey: Server) -> 
     headers = []
     may_end = asyncio.Event()
 
-    @queue.function(every="0 0 29 2 *", skip_if_busy=True)
+    @queue.function(every="0 0 29 2 *")
     async def fetch(job: Job) -> None:
         headers.append(job.headers)
         await may_end.wait()
@@ -74,7 +75,7 @@ async def test_a_job_that_has_expired_does_not_keep_its_schedule_busy(valkey: Se
     queue = app.queue("mail", concurrency=1)
     runs = []
 
-    @queue.function(every="1m", expires="30s", skip_if_busy=True)
+    @queue.function(every="1m", expires="30s")
     async def fetch() -> None:
         runs.append("fetch")
 
@@ -89,13 +90,49 @@ async def test_a_job_that_has_expired_does_not_keep_its_schedule_busy(valkey: Se
     assert len(runs) == 2
 
 
-async def test_wrong_options_are_refused() -> None:
+@pytest.mark.slow
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("options", "expected_count"), [({}, 1), ({"skip_if_busy": False}, 5)])
+async def test_only_a_schedule_that_asks_for_each_time_runs_beside_itself(
+    valkey: Server, options: Any, expected_count: int
+) -> None:
+    app = RedBroker(valkey.url)
+    may_end = asyncio.Event()
+    runs = []
+
+    @app.queue("mail").function(every="2s", **options)
+    async def fetch() -> None:
+        runs.append("fetch")
+        await may_end.wait()
+
+    async with app:
+        await until(lambda: runs)
+        await asyncio.sleep(9)
+        may_end.set()
+        await asyncio.sleep(0.5)
+        assert len(runs) == expected_count
+
+
+@pytest.mark.slow
+async def test_a_job_of_another_function_does_not_keep_a_schedule_busy() -> None:
     app = RedBroker()
-    queue = app.queue("mail")
-    with pytest.raises(ValueError, match="skip_if_busy needs every="):
-        queue.function(skip_if_busy=True)
+    queue = app.queue("mail", retry=Retry(attempts=2))
+    remind = queue.function(name="remind")(lambda: None)
+    starts = []
+
+    @queue.function
+    async def report(job: Job) -> None:
+        if job.attempt == 1:
+            starts.append(job.due_at.minute)
+            raise TryAgain(90)
+
+    async with app.test() as t:
+        await remind.options(delay="30d", unique="customer-7").send()
+        await report.options(every="1m", unique="customer-7").send()
+        await t.advance(330)
+    assert starts == [1, 3, 5]
+
+
+def test_a_name_that_is_too_long_for_a_unique_key_is_refused() -> None:
     with pytest.raises(ValueError, match="shorter"):
-        queue.every("1m", b"", unique="ä" * 501, skip_if_busy=True)
-    async with app.test():
-        with pytest.raises(ValueError, match="skip_if_busy needs every="):
-            await queue.send(b"", unique="inbox", skip_if_busy=True)
+        RedBroker().queue("mail").every("1m", b"", unique="ä" * 501)

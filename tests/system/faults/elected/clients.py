@@ -46,7 +46,7 @@ async def run_jobs(place: Place) -> None:
     app = RedBroker(place.url, **SETTINGS)
     delayed = app.queue(DELAYED, value=dict, partitions=1, lock=LOCK_S)
     ticks = app.queue(TICKS, partitions=1, lock=LOCK_S)
-    ticks.every("1s", b"tick", unique="tick")
+    ticks.every("1s", b"tick", unique="tick", skip_if_busy=False)
 
     @delayed.worker
     async def note_job(sent: dict[str, Any], job: Job) -> None:

@@ -17,7 +17,7 @@ from redbroker.features.jobs.app.sets.members import register_held_members, send
 from redbroker.features.jobs.app.sets.set_store import SetStore
 from redbroker.features.jobs.app.stores import has_only_kafka_apis
 from redbroker.features.jobs.rules.records import NO_OFFSET, parse_function_name
-from redbroker.features.jobs.rules.set_ids import FINAL, SetId, hash_to_id
+from redbroker.features.jobs.rules.set_ids import FINAL, SetId, hash_unique_key
 from redbroker.features.jobs.storage.job_sets import DISCARD, SETS_PARTITION
 
 if TYPE_CHECKING:
@@ -78,12 +78,13 @@ class OpenSet:
         if has_only_kafka_apis(sender, final.queue.name):
             raise ValueError("Apache Kafka has no job sets. Fix: use a redis:// URL, or workers of RedBroker.")
         store = SetStore(sender, self._set_id)
+        function = parse_function_name(final.value)
         stored_id = await store.run(
             store.calls.open_set,
             encoded.batch,
-            final=parse_function_name(final.value),
+            final=function,
             creator=creator,
-            unique=hash_to_id("unique", final.options.unique) if final.options.unique else "",
+            unique=hash_unique_key(final.options.unique, function) if final.options.unique else "",
             keep_ms=final.keep_ms,
             follows=followed_ids if final.options.unique and followed_ids != ANY_SET else None,
         )

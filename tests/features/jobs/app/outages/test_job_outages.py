@@ -559,7 +559,7 @@ async def test_a_schedule_goes_on_during_an_outage() -> None:
     attempts = Counter[int]()
     is_up = False
 
-    @app.queue("work", retry=RETRY).function(every="2s")
+    @app.queue("work", retry=RETRY).function(every="2s", skip_if_busy=False)
     async def tick(job: Job) -> None:
         if not is_up:
             raise ConnectionError

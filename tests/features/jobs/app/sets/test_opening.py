@@ -23,8 +23,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-async def open_set(function: Any, *arguments: Any, **options: Any) -> Any:
-    async with function.options(unique="a", **options).open_set(*arguments) as job_set:
+async def open_set(function: Any, *arguments: Any, unique: str = "a", **options: Any) -> Any:
+    async with function.options(unique=unique, **options).open_set(*arguments) as job_set:
         return job_set
 
 
@@ -261,7 +261,7 @@ async def test_only_work_that_comes_from_the_final_job_starts_the_next_set(valke
 
     @queue.function
     async def page(sender: str) -> None:
-        job_set = await open_set(rest)
+        job_set = await open_set(rest, unique="shared:a")
         if sender == "final":  # it has found the set from outside
             await job_set.final.result()
         opened[sender] = await has_started(job_set)
@@ -286,7 +286,7 @@ async def test_only_work_that_comes_from_the_final_job_starts_the_next_set(valke
     function: Any = finish_blocking if kind in ("thread", "child") else finish_async
     finish = queue.function(own_process=kind == "child")(function)
     async with app:
-        first = await open_set(finish)
+        first = await open_set(finish, unique="shared:a")
         await page.send("outside")
         await first.final.result()
     assert opened == {"outside": False, "final": True}
