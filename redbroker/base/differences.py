@@ -8,7 +8,6 @@ of Django or Flask even equals a dict of lists, so an encoder must also ask `has
 """
 
 import dataclasses
-import gc
 import math
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -16,10 +15,11 @@ from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, NamedTuple
 
+import orjson
 from pydantic import BaseModel
 
 JSON_SCALARS = frozenset({str, int, float, bool, type(None)})
-JSON_TYPES = JSON_SCALARS | {dict, list}
+WALK_OPTIONS = orjson.OPT_PASSTHROUGH_SUBCLASS | orjson.OPT_NON_STR_KEYS
 FORM_METHODS = ("getlist", "getall", "get_list")
 """What returns all values of a key: in Django, Flask and Starlette; in aiohttp; in httpx."""
 
@@ -137,7 +137,7 @@ def list_form_values(mapping: Any, key: Any) -> list[Any] | None:
 
 def is_form(value: Any) -> bool:
     """Return whether a value is a mapping that can have several values for a key, of which `form[key]` is one."""
-    return any(hasattr(type(value), method) for method in FORM_METHODS) and isinstance(value, Mapping)
+    return isinstance(value, Mapping) and any(hasattr(type(value), method) for method in FORM_METHODS)
 
 
 def has_repeated_key(value: Any) -> bool:
@@ -150,19 +150,22 @@ def has_form_as_lists(value: Any, plain: bytes) -> bool:
 
     Such a form is a dict of lists for serializers and for `==`, although `form[key]` is a single value.
     """
-    if b'":[' not in plain or _has_only_json_types(value):
+    if plain.find(b'":[') < 0:
         return False
-    return any(isinstance(part, dict) and is_form(part) for part in iter_objects(value))
+    try:  # this runs for ordinary values, and orjson walks through them several times as fast as Python
+        orjson.dumps(value, _get_parts_unless_form, WALK_OPTIONS)
+    except TypeError:  # it has met a form, or something else that it cannot write
+        return any(isinstance(part, dict) and is_form(part) for part in iter_objects(value))
+    return False
 
 
-def _has_only_json_types(value: Any) -> bool:
-    """Return whether all parts of a value have exactly the types of JSON. The value must not contain itself."""
-    level = [value]
-    while level:  # this runs for ordinary jobs, so no Python code runs for each item
-        if not JSON_TYPES.issuperset(map(type, level)):
-            return False
-        level = gc.get_referents(*level)  # the items of all dicts and lists
-    return True
+def _get_parts_unless_form(value: Any) -> Any:
+    """Return the parts of a value that orjson does not know. Raises TypeError for a form."""
+    if isinstance(value, BaseModel):
+        return value.__dict__, value.__pydantic_extra__
+    if is_form(value):
+        raise TypeError
+    return dict(get_parts(value) or {})
 
 
 def iter_objects(value: Any) -> Iterator[Any]:

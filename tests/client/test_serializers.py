@@ -319,12 +319,17 @@ class Submitted:
     data: dict[str, Any]
 
 
+class SubmittedModel(BaseModel):
+    data: Any
+
+
 class SubmittedStruct(msgspec.Struct):
     data: dict
 
 
 @pytest.mark.parametrize(
-    ("annotation", "wrap"), [(dict, dict), (Submitted, Submitted), (SubmittedStruct, SubmittedStruct)]
+    ("annotation", "wrap"),
+    [(dict, dict), (Submitted, Submitted), (SubmittedModel, SubmittedModel), (SubmittedStruct, SubmittedStruct)],
 )
 def test_a_form_is_refused_unless_the_type_has_its_lists(annotation: Any, wrap: Any) -> None:
     form = MultiValueDict({"email": ["ann@example.com"]})
