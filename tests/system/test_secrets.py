@@ -126,6 +126,7 @@ def test_settings_show_no_password(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     check(repr(settings) + str(settings) + repr(parse_target(settings)))
     file = tmp_path / "redbroker.toml"
     file.write_text(f'storage_url = ["{SECRET}"]')
+    monkeypatch.delenv("REDBROKER_STORAGE_URL")  # it would override the file
     monkeypatch.setenv("REDBROKER_CONFIG", str(file))
     with pytest.raises(SettingsError, match="storage_url is wrong") as raised:
         Settings.load()
