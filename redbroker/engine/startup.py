@@ -91,8 +91,8 @@ def resolve_embedded(settings: Settings) -> Settings:
 async def _start_embedded(settings: Settings, lifetime: Lifetime) -> None:
     """Start or join the embedded server. Raises `SettingsError` if the user has given no address, and none runs.
 
-    Such a process only joins a server in the default folder, as that of `redbroker dev`. If it started one, nobody
-    would get what it sends.
+    Such a process only joins a server in the default folder, as that of `redbroker dev`. If it started one, no
+    other machine would get what it sends.
     """
     from redbroker.engine.redis.embedded import EmbeddedServer
 

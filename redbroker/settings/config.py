@@ -56,7 +56,7 @@ REMOVED_SETTINGS = {
     "strict": "a Redis that is known to lose data is always refused, unless you set storage_disposable=true; fix:"
     " remove it. To stop a deploy at any other risk, run `redbroker doctor` before it",
 }
-"""What to tell somebody who still sets one of them."""
+"""The advice for a user who still sets one of them."""
 
 
 class SettingsError(ValueError):
