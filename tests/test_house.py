@@ -119,6 +119,7 @@ def test_the_rule_finds_each_way_to_import_a_library_by_name() -> None:
 INTERNALS = {
     "redbroker/app/calls/django_connections.py": "django",
     "redbroker/app/calls/log_fields.py": "logging",
+    "redbroker/features/jobs/app/processes/metrics.py": "prometheus_client",
     "redbroker/features/outbox/drivers.py": "aiosqlite, pg8000, psycopg",
     "redbroker/features/outbox/with_sqlalchemy/internals.py": "sqlalchemy",
     "redbroker/base/python_internals.py": "asyncio, atexit, concurrent.futures",

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 COUNT_SENDS = ContextVar[Callable[[int], None]]("redbroker_count_sends")
 """Reaches `TimeLimit.count_sends` in the app, which keeps the time for its child."""
 REPORT_RECORD_COUNTS = ContextVar[Callable[[dict[str, int], dict[str, int]], None]]("redbroker_report_record_counts")
-"""Tells the app how many records this child has stored since its start, and how many have failed, by topic."""
+"""Reports to the app how many records this child has stored since its start, and how many have failed, by topic."""
 
 
 class ChildCall(HandlerCall):
