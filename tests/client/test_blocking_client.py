@@ -369,7 +369,7 @@ def test_these_tests_left_no_client_open() -> None:
 
 
 @pytest.mark.parametrize("value", [b"for a missing topic", 1.5])
-def test_a_producer_raises_the_errors_that_nobody_has_read(valkey: Server, value: Any) -> None:
+def test_a_producer_raises_the_unread_errors(valkey: Server, value: Any) -> None:
     with Producer(valkey.unix_url, auto_create_topics=False) as producer:
         with pytest.raises(DeliveryError):
             producer.send_nowait("missing", value).result(30)

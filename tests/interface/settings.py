@@ -59,7 +59,8 @@ def _accepted(annotation: Any, field: Any) -> str:
     """The types and words that a setting accepts, its default, and its limits: `{None, int} = 5 from 1 to 9`."""
     words = re.fullmatch(r"\^\((\w+(\|\w+)*)\)\$", getattr(field, "pattern", None) or "")
     kinds = words[1].split("|") if words else _parts(annotation)
-    text = f"{{{', '.join(sorted(kinds))}}} = {_shown(field.default)}"
+    default = "by other settings" if getattr(field, "default_factory_takes_validated_data", False) else field.default
+    text = f"{{{', '.join(sorted(kinds))}}} = {_shown(default)}"
     for word, names in {"from": ("ge", "gt"), "to": ("le",)}.items():
         limits = [getattr(each, name, None) for each in getattr(field, "metadata", [field]) for name in names]
         text += "".join(f" {word} {limit}" for limit in limits if limit is not None)

@@ -1,7 +1,7 @@
 """A call that changes something, such as a send, runs also if the program forgets `await` or `.blocking`.
 
 In a handler, it runs when that has returned: see `handler_call.py`. Elsewhere, it runs when the program drops its
-coroutine, because only that tells a slip from `asyncio.run(orders.send(…))`. If the program keeps the coroutine, the
+coroutine, because until then it may be `asyncio.run(orders.send(…))`. If the program keeps the coroutine, the
 call runs when the app stops, or when the process ends.
 
 No caller gets the error of such a call. So that is logged, is on the list of problems, and fails a test.
@@ -38,7 +38,7 @@ class PendingCalls:
     def __init__(self, app_loop: CallLoop) -> None:
         self.app_loop = app_loop
         self.by_id: dict[int, weakref.ref[PendingCall[Any]]] = {}
-        """Whoever takes a call out of this runs it. That is one step, so no two threads do."""
+        """The thread that takes a call out of this runs it. That is one step, so no two threads do."""
         self.in_background: set[PendingCall[Any]] = set()
         self.interrupt: BaseException | None = None
         """A Ctrl-C or an exit during a dropped call. Python ignores it there, so the next call raises it."""
@@ -118,7 +118,7 @@ class PendingCall[T](Coroutine[Any, Any, T]):
                 self._coroutine = _wait_for(self._outcome)
         return self._coroutine
 
-    # --- if nobody awaits it -------------------------------------------------------------------------------------
+    # --- if it is not awaited ------------------------------------------------------------------------------------
 
     def __del__(self) -> None:
         if self._is_taken or id(self) not in self._calls.by_id:

@@ -566,7 +566,7 @@ async def until_sent(producer: Producer, value: bytes) -> int:
 
 
 @pytest.mark.parametrize("end", ["flush", "close", "block"])
-async def test_an_error_that_nobody_has_read_is_raised_once(valkey: Server, end: str) -> None:
+async def test_an_unread_error_is_raised_once(valkey: Server, end: str) -> None:
     async with Producer(valkey.unix_url, auto_create_topics=False) as producer:
         read = producer.send_nowait("missing", b"read")
         unread = producer.send_nowait("missing", b"unread")
