@@ -290,7 +290,7 @@ async def test_a_schedule_that_cannot_send_is_a_stall(
     if storage == "kafka":
         redirect(monkeypatch, valkey, kafka=None)
     fault = Fault(monkeypatch, hangs=False)
-    fault.break_method(Schedules, "fire")
+    fault.break_method(Schedules, "fire_unless_busy")
     app = RedBroker(valkey.url)
     ticks = app.queue("ticks", value=int)
     ticks.every("2s", 1, unique="tick")
