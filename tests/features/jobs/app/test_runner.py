@@ -610,7 +610,7 @@ async def test_a_pause_lets_running_jobs_finish_and_begins_no_other(valkey: Serv
         assert (await queue_snapshot(cluster, "numbers"))["running"] > 2, "the process has locked jobs ahead"
         await pause_queue(cluster, "numbers")
         await service.queue.send(60, delay="1s")
-        await service.queue.send(61, every="2s", unique="often")
+        await service.queue.send(61, every="2s", unique="often", skip_if_busy=False)
         await asyncio.sleep(6)
         assert len(service.began) == len(service.ended) == 42
         await cancel_job(cluster, "numbers", "often")
