@@ -145,7 +145,6 @@ class StreamTime:
         self.held_upstream = Held()
         self.row_limits: dict[str, RowLimit] = {}  # the `rows` of the last limit
         self.wanted_ms = -1
-        self.released_ms: float = -1  # records before this time did not wait for tasks upstream: there were too many
         self._arrival_clock_ms = 0  # the clock when the last records arrived
         self._seen_clock_ms = 0  # the clock when `seen_ms` was up to date
         self.fastest_upstream_ms = -1  # the largest stream time of a task upstream

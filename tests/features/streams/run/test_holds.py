@@ -81,10 +81,9 @@ async def test_a_record_is_retried_with_backoff_while_all_else_goes_on(
 
 
 @pytest.mark.parametrize("held_topic", ["in", "other"])
-async def test_senders_stop_before_their_reader_must_pass_a_held_task(
+async def test_a_reader_with_little_room_does_not_pass_a_held_task(
     app: RedBroker, held_topic: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A reader keeps only so many records. Then it would go on, and the held ones would be out of order."""
     monkeypatch.setattr(ahead, "AHEAD_RECORDS", 8)
     monkeypatch.setattr(sorted_input, "WAITING_MAX", 12)
     bug = Bug()
@@ -105,7 +104,7 @@ async def test_senders_stop_before_their_reader_must_pass_a_held_task(
 
 
 @pytest.mark.parametrize("is_behind_another", [False, True])
-async def test_senders_stop_before_a_held_reader_has_more_than_it_can_sort(
+async def test_senders_stop_while_their_reader_is_held(
     is_behind_another: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The tasks in between stop, too. So do the other readers of those senders, and none counts as stalled."""

@@ -71,8 +71,6 @@ def _explain(
     # The distance from the end of its window would not do for the next record that is as far behind.
     enough = _format_rounded_up(now_ms - time_ms + 1)
     more_time = f'allow more time with {argument} ("{enough}" would have been enough for this {noun})'
-    if now_ms <= task.time.released_ms:
-        return "records that could not wait any longer for a slower task", f"speed up that task, or {more_time}"
     cause = task.time.explain_lateness(now_ms) or "a record with that time"
     # In a silence, the stream time goes to where the next window closes. With more grace, it would only go further.
     if cause == IDLE_CAUSE:

@@ -3,9 +3,9 @@
     sent      2,000 until 10:00   2,000 until 11:00   2,000 until 12:00
     slowest   10:30 ─► 4,000 records are ahead. The task behind cannot process them yet
 
-In a replay, a task that is far ahead waits. Otherwise internal topics would grow with the difference, and so would the
-memory of the tasks that read them. Live records are sent all the same, unless a failure holds a task that is connected
-with this one through internal topics. That can last for days.
+In a replay, a task that is far ahead waits. Otherwise internal topics would grow with the difference. Live records
+are sent all the same, unless a failure holds a task that is connected with this one through internal topics. That can
+last for days.
 """
 
 from collections import deque
@@ -24,7 +24,7 @@ class SentAhead:
     """Counts the records that one task has sent to internal `topics`, and that their readers cannot process yet.
 
     A reader waits for the slowest task that sends to its topic. Records with a later stream time than that task's are
-    "ahead", and pile up in the reader's memory. In a replay, a task that has sent too many of them must wait.
+    "ahead", and pile up in the topic. In a replay, a task that has sent too many of them must wait.
     """
 
     def __init__(self, topics: Set[str], sender_count: int) -> None:

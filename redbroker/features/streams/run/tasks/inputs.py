@@ -13,7 +13,6 @@ Other tasks send to an internal topic, and may be behind. So no record passes th
 (`StreamTime.limit_ms`). If their order changes no result, live records do not wait while all tasks upstream keep up.
 """
 
-import logging
 import math
 from bisect import bisect_right
 from collections import Counter, deque
@@ -36,15 +35,8 @@ if TYPE_CHECKING:
     from redbroker.features.streams.state.stream_time import StreamTime
 
 
-log = logging.getLogger(__name__)
-
 LIVE_MS = 1_000
 """Records that are not older than this are live."""
-WAITING_MAX = 250_000
-"""So many records of an internal topic can wait for a slower task. Each KiB of their values counts as another one.
-
-Then the first half does not wait any longer.
-"""
 UNREAD_MS = -2
 """Stands for the time of a record that is not read yet. It could be the earliest, so a batch must end there."""
 Run = tuple["Input", Sequence["ConsumerRecord"]]
@@ -113,11 +105,6 @@ class Input:
     def moves_time(self) -> bool:
         """Whether its records move the stream time. Rows of reference data do not."""
         return self.table is None or self.table.moves_time
-
-    @property
-    def is_full(self) -> bool:
-        """Whether too many records wait for a slower task upstream. Only a `SortedInput` can be full."""
-        return False
 
     @property
     def is_catching_up(self) -> bool:
@@ -206,10 +193,6 @@ class Input:
     def get_latest_ms(self) -> int:
         """Estimate the latest time of the waiting records cheaply, from the first and the last one."""
         return max(self.turn_times((self._records[0], self._records[-1])))
-
-    def get_middle_ms(self) -> int:
-        """Return the time of the waiting record in the middle. Only an input that can be full needs this."""
-        raise NotImplementedError
 
     def count_ready(self, limit_ms: float) -> int:
         """Return how many records can be taken if those from the time `limit_ms` on must wait for tasks upstream.
@@ -433,7 +416,7 @@ class Inputs:
         """
         end = math.inf
         for rows in self._references:
-            if rows.source.is_awaited and not rows.moves_time and events.table is None and not events.is_full:
+            if rows.source.is_awaited and not rows.moves_time and events.table is None:
                 ends = self._time.row_limits.get(rows.source.topic, RowLimit()).event_ends
                 if ends is not None:
                     end = min(end, ends.get(events.source.topic, 0))
@@ -451,13 +434,13 @@ class Inputs:
         return None
 
     def _get_load_limit_ms(self, rows: Input) -> float:
-        """Return the time before which rows come before all events: those of the first load, or if too many wait."""
+        """Return the time before which rows come before all events: those of the first load."""
         if rows.table is None or not rows.table.is_loaded_later:
             return -1
         if not rows.source.is_awaited:
             return rows.table.load_end_ms + 1
         limit_ms = self._time.row_limits.get(rows.source.topic, RowLimit()).first_ms
-        return limit_ms if rows.is_full else min(limit_ms, rows.table.load_end_ms + 1)
+        return min(limit_ms, rows.table.load_end_ms + 1)
 
     def _get_row_limit_ms(self, rows: Input) -> float:
         """Return the time before which rows need not wait for tasks upstream; -1 if the input moves the time."""
@@ -557,30 +540,11 @@ class Inputs:
     def _compute_until_ms(self, next_record_ms: int) -> float:
         """Return the latest time that a record can have without having to wait for slower tasks upstream.
 
-        That is normally just before the stream time's `limit_ms`. If the next record would have to wait, there are two
-        exceptions. A recent record does not wait while `is_live`: then the result is infinite. The limit stays, so such
-        a record makes no other one late. And if too many records wait, the limit is raised over the first half, with a
-        warning.
+        That is just before the stream time's `limit_ms`. But a recent record does not wait while `is_live`: then the
+        result is infinite. The limit stays, so such a record makes no other one late.
         """
-        time = self._time
         is_held = bool(self.ordered_topics) and next_record_ms > self.limit_records(next_record_ms)
-        if is_held or next_record_ms >= time.limit_ms:
-            if self.is_live and next_record_ms >= self._clock() - LIVE_MS:
-                return math.inf
-            needs_order = self._depends_on_order or bool(self.ordered_topics)
-            for task_input in self.by_topic.values():
-                if task_input.is_full and not task_input.moves_time:
-                    released_ms = task_input.get_middle_ms() + 1
-                    time.row_limits[task_input.source.topic] = RowLimit(released_ms, released_ms)
-                elif task_input.is_full and time.complete_ms < math.inf and not needs_order:
-                    time.limit_ms = task_input.get_middle_ms() + 1  # harmless, because `complete_ms` holds the time
-                elif task_input.is_full:
-                    log.warning(
-                        "%s has %d records that wait for a slower task. They are processed now, so the results of later"
-                        " ones can be different.",
-                        task_input.source.topic,
-                        len(task_input),
-                    )
-                    time.released_ms = task_input.get_middle_ms() + 1
-                    time.limit_ms = max(time.limit_ms, time.released_ms)
-        return time.limit_ms - 1
+        must_wait = is_held or next_record_ms >= self._time.limit_ms
+        if must_wait and self.is_live and next_record_ms >= self._clock() - LIVE_MS:
+            return math.inf
+        return self._time.limit_ms - 1

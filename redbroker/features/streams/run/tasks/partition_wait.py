@@ -130,7 +130,7 @@ class PartitionWait:
         passed_ms = min(self._compute_own_passed_ms(), self._time.passed_upstream.records_ms)
         if is_recent and self.waits.waiting_records == "behind results" and next_ms < self._held_results.next_result_ms:
             return max(passed_ms, next_ms)  # no further, because this record can set a timer
-        return max(passed_ms, self._time.released_ms - 1)
+        return passed_ms
 
     @property
     def holds_record(self) -> bool:

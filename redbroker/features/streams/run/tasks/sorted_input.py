@@ -8,20 +8,22 @@ Several tasks send to an internal topic, each as fast as it can. In a replay, on
 So the records are sorted by the stream time that their sender had. Those that are ahead wait here. A position in the
 log is then not enough: after a restart, 09:30 and 09:31 are done, and 12:00 is not. So a commit also stores where the
 order was. Everything up to there is done. After a restart, nothing is taken until all these records are here again.
+
+However many records wait, none passes an earlier one: the latest are parked in the log (`parked_records.py`).
 """
 
 import math
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterator, Sequence
-from heapq import heappop, heappush
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from heapq import heapify, heappop, heappush
 from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.features.streams.run.outputs.ahead import count_bytes
-from redbroker.features.streams.run.tasks.inputs import WAITING_MAX, Input
-from redbroker.features.streams.state.stream_time import STREAM_TIME_HEADER, read_sender_time
+from redbroker.features.streams.run.tasks.inputs import Input
+from redbroker.features.streams.run.tasks.parked_records import Chunk, Entry, ParkedRecords, get_sort_ms, list_postponed
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -29,11 +31,8 @@ if TYPE_CHECKING:
     from redbroker.features.streams.run.operator import Operator
 
 
-Entry = tuple[int, int, "ConsumerRecord"]
-"""A record after what it is sorted by: its time, then its offset.
-
-A late record comes at once: it has the time that the task has reached.
-"""
+WAITING_MAX = 250_000
+"""So many waiting records are kept in memory. Each KiB of their values counts as another one."""
 Heap = list[tuple[int, tuple[int, int]]]
 
 
@@ -47,6 +46,7 @@ class SortedInput(Input):
         "_first_waiting",
         "_last_done",
         "_overtaken",
+        "_parked",
         "_postponed",
         "_reached_ms",
         "_read_end",
@@ -62,6 +62,7 @@ class SortedInput(Input):
         super().__init__(source, operator, offset, one_by_one)
         self._entries: list[Entry] = []
         self._value_bytes = 0  # of the values in `_entries`
+        self._parked = ParkedRecords()  # they wait, too, and all come after `_entries`
         self._taken: deque[Entry] = deque()  # taken, but not processed yet
         # A heap of the records that wait behind a later one: their own time, and what they are sorted by.
         self._postponed: Heap = []
@@ -77,12 +78,12 @@ class SortedInput(Input):
         self._done_since_search = 0  # how many records were done since `_first_waiting` was searched
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self._entries) + self._parked.summary.size
 
     @property
-    def is_full(self) -> bool:
-        """Whether more than `WAITING_MAX` records wait. Each KiB of their values counts as another one."""
-        return len(self._entries) + (self._value_bytes >> 10) > WAITING_MAX
+    def max_take(self) -> float:
+        """How many records can be taken before `reload`. The last one in memory stays, to show what comes next."""
+        return len(self._entries) - 1 if self._parked.summary.size else math.inf
 
     @property
     def is_catching_up(self) -> bool:
@@ -95,7 +96,7 @@ class SortedInput(Input):
 
         A record is sorted like that if it must not pass an earlier record of its sender.
         """
-        return self._find_first_unprocessed_ms(self._postponed)
+        return min(self._find_first_unprocessed_ms(self._postponed), self._parked.summary.held_ms)
 
     @property
     def earliest_ms(self) -> float:
@@ -115,13 +116,10 @@ class SortedInput(Input):
 
     def get_time_ms(self, record: ConsumerRecord) -> int:
         """Return the time by which a record is sorted: that of its last `STREAM_TIME_HEADER`, or else its timestamp."""
-        if not record.headers:
-            return record.timestamp_ms
-        return int(dict(record.headers).get(STREAM_TIME_HEADER) or record.timestamp_ms)
+        return get_sort_ms(record)
 
     def add(self, records: Sequence[ConsumerRecord]) -> None:
         """Sort records that were read in among the waiting ones. Those that were done before a restart are dropped."""
-        get_time_ms = self.get_time_ms
         reached_ms = self._reached_ms
         self._read_end = records[-1].offset + 1
         # Before `_catch_up_end`, the last commit includes all records that sort up to `_last_done`: (time, offset).
@@ -131,23 +129,50 @@ class SortedInput(Input):
             records = [
                 record
                 for record in records
-                if record.offset >= self._catch_up_end or (get_time_ms(record), record.offset) > self._last_done
+                if record.offset >= self._catch_up_end or (get_sort_ms(record), record.offset) > self._last_done
             ]
-        self._value_bytes += count_bytes(record.value for record in records)
-        entries = [(get_time_ms(record), record.offset, record) for record in records]
+        entries = [(get_sort_ms(record), record.offset, record) for record in records]
         earliest_ms = min(map(itemgetter(0), entries), default=reached_ms)
         if earliest_ms < reached_ms:  # such records are sorted in at the time that was reached, so they come next
             last_offset = max(offset for time_ms, offset, _ in entries if time_ms < reached_ms)
             self._find_first_unprocessed_ms(self._overtaken)  # keeps the heap small
             heappush(self._overtaken, (earliest_ms, (reached_ms, last_offset)))
             entries = [(max(time_ms, reached_ms), offset, record) for time_ms, offset, record in entries]
-        for sort_ms, offset, record in entries:
-            # If the last two headers are both stream times, the first is the record's own, and the second is a later
-            # one by which it is sorted, so that it does not pass an earlier record of its sender.
-            if len(record.headers) > 1 and record.headers[-2][0] == STREAM_TIME_HEADER:
-                heappush(self._postponed, (read_sender_time(record.timestamp_ms, record.headers), (sort_ms, offset)))
+        self._insert(entries)
+
+    def _insert(self, entries: list[Entry]) -> None:
+        """Add waiting records. Those in memory stay the earliest ones, and at most `WAITING_MAX`."""
+        if self._parked.summary.size:
+            first_parked = self._parked.summary.first
+            self._parked.add([entry for entry in entries if entry[:2] > first_parked])
+            entries = [entry for entry in entries if entry[:2] <= first_parked]
+        self._value_bytes += count_bytes(record.value for _, _, record in entries)
+        for postponed in list_postponed(entries):
+            heappush(self._postponed, postponed)
         self._entries += entries
         self._entries.sort()
+        while len(self._entries) > 2 and len(self._entries) + (self._value_bytes >> 10) > WAITING_MAX:
+            self._park_latest()
+
+    def _park_latest(self) -> None:
+        """Park the latest eighth of the records in memory. More at once would block the event loop for too long."""
+        kept_count = len(self._entries) * 7 // 8
+        latest = self._entries[kept_count:]
+        del self._entries[kept_count:]
+        self._value_bytes -= count_bytes(record.value for _, _, record in latest)
+        self._parked.add(latest)
+        self._postponed = [(own_ms, key) for own_ms, key in self._postponed if key < self._parked.summary.first]
+        heapify(self._postponed)
+
+    async def reload(self, read: Callable[[Chunk], Awaitable[list[ConsumerRecord]]]) -> None:
+        """Bring the earliest parked records back with `read`, until one can be taken."""
+        while self.max_take < 1:
+            chunks = self._parked.list_first_chunks(min_weight=WAITING_MAX // 4)
+            records = []
+            for chunk in chunks:
+                records += await read(chunk)
+            entries = [(max(get_sort_ms(record), self._reached_ms), record.offset, record) for record in records]
+            self._insert(entries + self._parked.remove(chunks))
 
     @property
     def remembered_end(self) -> int:
@@ -175,24 +200,20 @@ class SortedInput(Input):
         return self._entries[0][2]
 
     def iter_times_ms(self) -> Iterator[int]:
-        """Iterate over the times by which the waiting records are sorted, earliest first."""
+        """Iterate over the times by which the records in memory are sorted, earliest first."""
         return map(itemgetter(0), self._entries)
 
     def iter_records(self) -> Iterator[ConsumerRecord]:
-        """Iterate over the waiting records, earliest first."""
+        """Iterate over the records in memory, earliest first."""
         return map(itemgetter(2), self._entries)
 
     def get_latest_ms(self) -> int:
         """Return the time by which the last waiting record is sorted. A record must be waiting."""
-        return self._entries[-1][0]
+        return max(self._entries[-1][0], self._parked.summary.latest_ms)
 
     def count_ready(self, limit_ms: float) -> int:
-        """Return how many waiting records are before `limit_ms`."""
+        """Return how many records in memory are before `limit_ms`."""
         return bisect_left(self._entries, (limit_ms,))
-
-    def get_middle_ms(self) -> int:
-        """Return the median of the times by which the waiting records are sorted."""
-        return self._entries[len(self._entries) // 2][0]
 
     def take(self, max_count: int, until_ms: float) -> Sequence[ConsumerRecord]:
         """Remove and return the earliest records: at least one, at most `max_count`.
@@ -247,7 +268,8 @@ class SortedInput(Input):
         if not self._entries and not self._taken:
             self._first_waiting = self._read_end
         elif self._done_since_search >= len(self._entries) + len(self._taken):
-            self._first_waiting = min(offset for _, offset, _ in chain(self._taken, self._entries))
+            first_in_memory = min(offset for _, offset, _ in chain(self._taken, self._entries))
+            self._first_waiting = int(min(first_in_memory, self._parked.summary.first_offset))
             self._done_since_search = 0
         return self._first_waiting
 
@@ -259,7 +281,7 @@ class SortedInput(Input):
         sorts before the last processed one, so `end` is lowered to its offset. "-1 -1 -1" skips nothing.
         """
         done_ms, done_offset = self._last_done
-        end_offset = max(self._read_end, self._catch_up_end)
+        end_offset = int(min(self.remembered_end, self._parked.summary.late_offset))
         for sort_ms, offset, record in chain(self._taken, self._entries):
             if sort_ms > self._reached_ms:
                 break  # late records are sorted in at the time that was reached, so none follows

@@ -35,6 +35,7 @@ from redbroker.features.streams.run.tasks.inputs import LIVE_MS, Input, Inputs, 
 from redbroker.features.streams.run.tasks.left_out import LeftOut
 from redbroker.features.streams.run.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
 from redbroker.features.streams.run.tasks.operator_context import OperatorContext
+from redbroker.features.streams.run.tasks.parked_records import read_chunk
 from redbroker.features.streams.run.tasks.partition_wait import PartitionWait
 from redbroker.features.streams.run.tasks.pipeline import Pipeline
 from redbroker.features.streams.run.tasks.processor import Processor, Spans
@@ -257,6 +258,7 @@ class Task:
         self._cache.store_count += self._cached_store_count
 
         inputs = [self._create_input(source, fields, at_end) for source in self.subtopology.sources]
+        self._sorted_inputs = [task_input for task_input in inputs if isinstance(task_input, SortedInput)]
         context.inputs = Inputs(inputs, at_end, context.time, self._clock.now_ms, read_to)
         context.wait = PartitionWait(
             self.waits,
@@ -474,6 +476,7 @@ class Task:
             context.clock_ms = self._clock.now_ms()
             # -infinity: an operator has work that must be done before the next record.
             while processed_count < max_count and self._pipeline.next_due_ms > -math.inf:
+                await self._reload_parked()
                 if not await context.references.judge(context.inputs.by_topic, context.time.seen_ms):
                     break
                 runs = self._take_runs(max_count - processed_count)
@@ -500,6 +503,12 @@ class Task:
                     await self.commits.mark("paused")
                 await self._waiter.wait(on_blocked, flush=self.close)
 
+    async def _reload_parked(self) -> None:
+        """Read the next records again of each topic that has had no room for them."""
+        for sorted_input in self._sorted_inputs:
+            if sorted_input.max_take < 1:
+                await sorted_input.reload(partial(read_chunk, self._engine, sorted_input.source.topic, self.partition))
+
     def _take_runs(self, max_count: int) -> Sequence[Run]:
         """Take the next records: of one topic, or of all if they can be processed together.
 
@@ -510,6 +519,8 @@ class Task:
             is_replay = self.time.reached_ms < self._clock.now_ms() - LIVE_MS
             if is_replay or self.ahead.is_paused:
                 return []
+        for sorted_input in self._sorted_inputs:
+            max_count = int(min(max_count, sorted_input.max_take))
         if self._pipeline.mixed is not None:
             return self.inputs.take_interleaved(max_count)
         run = self.inputs.take_run(max_count)

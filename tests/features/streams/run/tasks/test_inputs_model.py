@@ -29,7 +29,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.client.clock import Clock
 from redbroker.engine.log.log import Append, Read
 from redbroker.features.streams.run.outputs import ahead
-from redbroker.features.streams.run.tasks import input_buffer
+from redbroker.features.streams.run.tasks import input_buffer, parked_records, sorted_input
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.features.streams.flows import END, FLOWS, WITHIN_MS, Event
@@ -214,6 +214,8 @@ def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> No
     with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         patch.setattr(ahead, "AHEAD_RECORDS", case.most)
         patch.setattr(input_buffer, "BUFFERED_RECORDS", case.most)
+        patch.setattr(sorted_input, "WAITING_MAX", case.most)
+        patch.setattr(parked_records, "CHUNK_WEIGHT", 2)
         found = runner.run(results(case))
     assert without_end(found) == expected
 

@@ -1,6 +1,7 @@
 """Each record of an internal topic is processed once, wherever reads end, and whenever its task starts again."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -12,8 +13,10 @@ from redbroker.base.types import ConsumerRecord
 from redbroker.features.streams.plan.nodes import Source
 from redbroker.features.streams.run.tasks import sorted_input
 from redbroker.features.streams.run.tasks.inputs import Inputs
+from redbroker.features.streams.run.tasks.parked_records import Chunk
 from redbroker.features.streams.run.tasks.sorted_input import SortedInput
 from redbroker.features.streams.state.stream_time import StreamTime, add_time_headers
+from tests.features.streams.run.tasks.little_room import little_room
 from tests.support.apps import instance_of
 from tests.support.repetitions import quick_examples
 from tests.support.waiting import until
@@ -40,15 +43,20 @@ class Reader:
             self.source.add(some)
             self.position += len(some)
 
-    def begin(self, limit_ms: int) -> None:
+    async def read_chunk(self, chunk: Chunk) -> list[ConsumerRecord]:
+        return list(filter(chunk.contains, self.log))
+
+    def begin(self, limit_ms: int, max_count: int = 3) -> None:
         """Begin to process some records before a time. More can arrive meanwhile, and the task can be closed."""
         self.time.limit_ms = limit_ms
-        if not self.begun and (found := self.inputs.take_run(3)):
+        with suppress(StopIteration):  # nothing in it waits
+            self.source.reload(self.read_chunk).send(None)
+        if not self.begun and (found := self.inputs.take_run(int(min(max_count, self.source.max_take)))):
             self.begun = found[1]
 
-    def take(self, limit_ms: int) -> None:
+    def take(self, limit_ms: int, max_count: int = 3) -> None:
         """The same, and finish them."""
-        self.begin(limit_ms)
+        self.begin(limit_ms, max_count)
         for each in self.begun:
             assert each.offset not in self.done
             self.done.add(each.offset)
@@ -62,6 +70,12 @@ class Reader:
 @example([5, 7, 1], [("read", 2), ("take", 6), ("begin", 8), ("read", 1), ("commit", 1), ("restart", 1)])
 @example([5, 1], [("read", 2), ("take", 2), ("commit", 1), ("restart", 1), ("read", 1), ("take", 9)])
 def test_each_record_is_processed_once(times_ms: list[int], steps: list[tuple[str, int]]) -> None:
+    check_each_is_processed_once(times_ms, steps)
+    with little_room():
+        check_each_is_processed_once(times_ms, steps)
+
+
+def check_each_is_processed_once(times_ms: list[int], steps: list[tuple[str, int]]) -> None:
     log = [ConsumerRecord("t", 0, place, time_ms, None, b"") for place, time_ms in enumerate(times_ms)]
     committed: tuple[int | None, str, frozenset[int]] = None, "", frozenset()
     task = Reader(log, *committed)
@@ -152,16 +166,39 @@ async def test_the_stored_epoch_is_not_that_of_a_record_which_was_sorted_last() 
         assert await t.sent("out") == [b"2", b"1"]
 
 
-def test_the_earlier_half_stops_waiting_if_too_many_records_wait(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(sorted_input, "WAITING_MAX", 4)
-    log = [ConsumerRecord("t", 0, offset, time_ms, None, b"") for offset, time_ms in enumerate([50, 10, 40, 20, 30])]
+def trace(log: list[ConsumerRecord], steps: list[tuple[str, int]]) -> list[object]:
+    """Return all that a task shows of its input after each step. It takes single records, so batches do not differ."""
     task = Reader(log, None, "", frozenset())
-    task.read(4)
-    task.take(limit_ms=0)
-    assert not task.done
-    task.read(1)
-    task.begin(limit_ms=0)
-    assert [record.timestamp_ms for record in task.begun] == [10, 20, 30]
-    assert "t has 5 records that wait for a slower task" in caplog.text
+    shown: list[object] = []
+    for step, number in [*steps, ("read", len(log)), *[("take", 100)] * len(log)]:
+        if step == "read":
+            task.read(number)
+        else:
+            task.take(number, max_count=1)
+        source = task.source
+        assert len(list(source.iter_records())) <= sorted_input.WAITING_MAX
+        source.make_offset_exact()
+        latest_ms = task.inputs.latest_ms
+        shown.append(
+            (set(task.done), len(source), source.held_ms, source.earliest_ms, latest_ms, source.encode_order())
+        )
+        assert set(range(source.offset or 0)) <= task.done
+    return shown
+
+
+@quick_examples(30)
+@given(
+    st.lists(st.tuples(st.integers(1, 9), st.integers(0, 1)), min_size=5, max_size=25),
+    st.lists(st.tuples(st.sampled_from(["read", "take"]), st.integers(1, 9)), max_size=20),
+)
+@example([(5, 0)] * 6 + [(1, 0), (2, 1)], [("read", 6), ("take", 9), ("read", 2)])
+def test_a_task_with_little_room_acts_like_one_with_enough(
+    sent: list[tuple[int, int]], steps: list[tuple[str, int]]
+) -> None:
+    log = [
+        ConsumerRecord("t", 0, offset, own_ms, None, b"", add_time_headers((), own_ms, own_ms, own_ms + delay_ms))
+        for offset, (own_ms, delay_ms) in enumerate(sent)
+    ]
+    expected = trace(log, steps)
+    with little_room():
+        assert trace(log, steps) == expected
