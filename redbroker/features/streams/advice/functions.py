@@ -12,25 +12,10 @@ CHANGED_WITHOUT_RETURN = Advice(
     "{function} has changed the value of {key!r} and returned None.",
     fix="return the value.",
 )
-ON_TIMER_NEVER_RUNS = Advice(
-    __name__,
-    "on_timer={function} is async or has a yield, so its code never runs.",
-    fix="use a plain function, and ctx.forward",
-)
-ASYNC_RESULT = Advice(
-    __name__,
-    "{function} returned an async object, which this operation does not await.",
-    fix="call async functions in map_async",
-)
 GENERATOR_RESULT = Advice(
     __name__,
     "{function} returned a generator, which this operation does not run.",
     fix="return one value, or use flat_map",
-)
-TIMER_IN_1970 = Advice(
-    __name__,
-    "{operation} sets a timer to {due_ms}, a time in 1970, so it is due at once.",
-    fix="for a duration, pass ctx.{now} + {due_ms}",
 )
 CANNOT_TAKE_NONE = Advice(
     __name__,
@@ -57,13 +42,22 @@ WINDOWS_PASS_NONE = Advice(
 
 
 def check_runs_at_once(function: Callable[..., Any], result: Any) -> None:
-    """Warn if a function has returned a coroutine. Its code has not run, and a lambda hides that until it is called."""
-    if inspect.isawaitable(result) or inspect.isasyncgen(result):
-        ASYNC_RESULT.about(function=describe_function(function)).log()
+    """Raise TypeError if a function has returned a coroutine, which would never run. A lambda hides that until then.
+
+    A future is no mistake: its work has begun.
+    """
+    if inspect.iscoroutine(result):
+        result.close()  # or Python would warn, too
+    elif not inspect.isasyncgen(result):
+        return
+    raise TypeError(
+        f"{describe_function(function)} has called an async function, which this operation does not await. Fix: call"
+        " async functions in map_async"
+    )
 
 
 def check_is_one_value(function: Callable[..., Any], result: Any) -> None:
-    """Warn if a function has returned a coroutine or a generator. Its code has not run, and it is always true."""
+    """Raise like `check_runs_at_once`, and warn of a generator. It is always true, and only a later step can run it."""
     check_runs_at_once(function, result)
     if inspect.isgenerator(result):
         GENERATOR_RESULT.about(function=describe_function(function)).log()

@@ -23,13 +23,15 @@ EQUAL_KEYS_DIFFER = Advice(
     __name__,
     "Keys in {topic} are equal in Python, but encoded differently, like 10 and 10.0, or one moment in two"
     " time zones. They are separate keys in groups and joins.",
-    fix="return one form, with int(), Decimal.normalize() or astimezone(UTC).",
+    fix="return one form, with int(), Decimal.normalize() or astimezone(UTC), and reset the app.",
+    needs_reset=True,
 )
 KEY_FORMS_DIFFER = Advice(
     __name__,
     "on= of {join} returns {on_form}, but a key of the other table is {table_form}. Such keys are never"
     " equal, so the join misses rows.",
-    fix="return the table's type from on=, and the fields of a dict in the table's order.",
+    fix="return the table's type from on=, and the fields of a dict in the table's order, and reset the app.",
+    needs_reset=True,
 )
 
 

@@ -50,7 +50,7 @@ async def check_topic_is_drained(engine: Engine, previous: Application, name: st
     call = engine.storage.call
     for part in previous.parts:
         if name in part.topics:  # one subtopology reads the topic, with a task for each partition
-            readers = _list_task_keys(engine, previous, part)
+            readers = list_task_keys(engine, previous, part)
     unsent_count = 0 if is_running else await _count_unsent(engine, previous, name)
     for _ in range(POLLS if is_running else 1):
         # The field `in <topic>` of a task's hash has the offset up to which the task has processed the topic.
@@ -78,7 +78,7 @@ async def _count_unsent(engine: Engine, application: Application, topic: str) ->
         # An operation with a topic writes to it, unless it is a source. Only sources have no parents.
         is_sender = any(operation.topic == topic and operation.parents for operation in part.operations)
         if is_sender:
-            for sender in _list_task_keys(engine, application, part):
+            for sender in list_task_keys(engine, application, part):
                 unsent_count += await engine.storage.call(sender.outbox, "LLEN", sender.outbox)
     return unsent_count
 
@@ -127,7 +127,7 @@ async def check_samples(engine: Engine, plan: Plan, previous: Application, curre
                 key=_make_key_checker(store_format.key, name),
                 value=store_format.value,
                 get_window_end=int,  # the ends do not matter here
-                tasks=_list_task_keys(engine, current, part),
+                tasks=list_task_keys(engine, current, part),
             )
             sample_count = 0
             # Reading the entries decodes them, which raises if they do not fit.
@@ -158,7 +158,7 @@ def _make_key_checker(keys: Serde, store: str) -> Serde:
     return Serde(keys.encode, decode)
 
 
-def _list_task_keys(engine: Engine, app: Application, part: SubtopologyDescription) -> list[TaskKeys]:
+def list_task_keys(engine: Engine, app: Application, part: SubtopologyDescription) -> list[TaskKeys]:
     """Return the Redis keys of each task of a subtopology."""
     prefix = engine.settings.key_prefix
     stored_as = app.stored_as()

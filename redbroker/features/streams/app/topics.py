@@ -15,6 +15,7 @@ from redbroker.client.work_topics import READABLE_BYTES, WORK_TOPIC_CONFIGS
 from redbroker.features.streams.advice.starts import PARTITIONS_KEPT, SENDER_OUTDATED
 from redbroker.features.streams.app.leftovers import check_samples, check_topic_is_drained
 from redbroker.features.streams.app.names import refuse_changed_id
+from redbroker.features.streams.app.regrouping import check_groupings
 from redbroker.features.streams.declare.topology import Topology, find_plan, keep_plan
 from redbroker.features.streams.plan.nodes import Node, build_topology_error
 from redbroker.features.streams.plan.plan import Plan
@@ -80,6 +81,8 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
         for topic, needs_stop in plan.must_be_empty.items():
             await check_topic_is_drained(engine, previous, topic, needs_stop)
         await check_samples(engine, plan, previous, plan.stored)
+        if stored is not None and not only_sends:
+            await check_groupings(engine, plan)
         keep_plan(topology, plan)
         return plan.stored.stored()  # the description, encoded as bytes
 

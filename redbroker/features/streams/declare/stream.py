@@ -38,7 +38,7 @@ from redbroker.features.streams.declare.windowed import Windowed
 from redbroker.features.streams.plan.durations import parse_duration_ms
 from redbroker.features.streams.plan.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
 from redbroker.features.streams.plan.lookups import describe_lookup, list_table_stores
-from redbroker.features.streams.plan.nodes import Delay, Node, StoreFormat, build_topology_error
+from redbroker.features.streams.plan.nodes import Delay, Node, Step, StoreFormat, build_topology_error
 from redbroker.features.streams.plan.windows import Windows, check_windows
 from redbroker.features.streams.run.functions import (
     adapt_mapper_to_batch,
@@ -715,6 +715,8 @@ class Stream(Flow[K, V]):
             return Transform(lambda records: transform(records, guard))
 
         node: Node = self._add_node(operation, make_operator, name=name)
+        if operation in ("filter", "map", "peek", "select_key"):
+            node.step = Step(function, self._key, self._value, new_keys=key)
         return Stream(self._app, node, key or self._key, value or self._value, rekeyed or self._rekeyed)
 
 

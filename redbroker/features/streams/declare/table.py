@@ -24,7 +24,7 @@ from redbroker.features.streams.plan.durations import parse_duration_ms
 from redbroker.features.streams.plan.graph import Graph
 from redbroker.features.streams.plan.joins import How, check_join_arguments
 from redbroker.features.streams.plan.lookups import is_looked_up
-from redbroker.features.streams.plan.nodes import Delay, Node, StoreFormat, TableStore, build_topology_error
+from redbroker.features.streams.plan.nodes import Delay, Node, Step, StoreFormat, TableStore, build_topology_error
 from redbroker.features.streams.run.functions import (
     adapt_to_key,
     call_for_each_row,
@@ -251,6 +251,7 @@ class Table(Flow[K, V]):
         node = self.changes()._add_node(
             "group_by", lambda task: Transform(make_regrouper(group, self._key if task.has_hidden_headers else None))
         )
+        node.step = Step(group, self._key, self._value, new_keys=key)
         changes = self.stream_type(self._app, node, key, make_change_serde(self._value)).repartition(name=name)
         changes._node.row_serdes = key, changes._value  # lets a task leave out a single change that fails
         return GroupedTable(self._app, changes._node, key)
@@ -421,6 +422,7 @@ class Table(Flow[K, V]):
         referring = self._add_node(
             "refer", lambda task: Transform(make_subscriber(on, key, value, task.partition, left_join))
         )
+        referring.step = Step(on, key, self._value, new_keys=other_key)
         subscription_topic = Flow(app, referring)._send_to_internal_topic(
             subscription_name, other_key, SUBSCRIPTION, partitions=other._node
         )
@@ -490,6 +492,7 @@ class Table(Flow[K, V]):
 
         node = table._add_node(operation, lambda task: Transform(map_changes), name=name)
         node.is_derived = True
+        node.step = Step(change, self._key, self._value)
         result = Table(self._app, node, self._key, value, lambda task: MappedView(table.view(task), change))
         result.is_versioned = table.is_versioned
         return result
@@ -541,7 +544,7 @@ class GroupedTable(Flow[K, V]):
 
         orders.group_by(lambda order: order["user"]).sum(lambda order: order["cents"], store="spend")
         """
-        return self._summarize(declare_sum(self, function, subtracts=True), store)
+        return self._summarize(declare_sum(self, function, subtracts=True), function, store)
 
     @overload
     def mean(  # type: ignore[overload-overlap]
@@ -570,7 +573,7 @@ class GroupedTable(Flow[K, V]):
 
         orders.group_by(lambda order: order["user"]).mean(lambda order: order["cents"])
         """
-        return self._summarize(declare_mean(self, function), store)
+        return self._summarize(declare_mean(self, function), function, store)
 
     def reduce(
         self, add: Callable[[V, V], V], subtract: Callable[[V, V], V], *, store: str | None = None
@@ -636,10 +639,12 @@ class GroupedTable(Flow[K, V]):
         subtracting = warn_if_return_missing(subtract, adapt_to_key(subtract, extra_arguments=1))
         return self._aggregate("aggregate", initial, adding, subtracting, store)
 
-    def _summarize(self, summary: Summary, store: str | None) -> Table[K, Any]:
+    def _summarize(self, summary: Summary, function: Callable[..., Any] | None, store: str | None) -> Table[K, Any]:
         """Add `sum` or `mean` of the groups to the topology, and return its stored table."""
         assert summary.subtract is not None
-        return self._aggregate(summary.name, summary.initial, summary.update, summary.subtract, store, summary)
+        table = self._aggregate(summary.name, summary.initial, summary.update, summary.subtract, store, summary)
+        table._node.summand = function or (lambda row: row)
+        return table
 
     def _aggregate(
         self,

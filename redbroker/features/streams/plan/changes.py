@@ -99,6 +99,12 @@ RULES = (
         " function makes keys or timestamps, the application logs a warning.",
     ),
     Rule(
+        "",
+        "You change a `group_by`, the `on=` of a join of tables, or a `filter` or `map` of a table before these.",
+        "The start is refused if a record or row that the application has kept as an example gets another key, or if"
+        " such a row adds another amount to a `sum` or `mean`.",
+    ),
+    Rule(
         "to: topic; merge: others",
         "You add or remove operations without state, or send results to other topics.",
         CONTINUES,

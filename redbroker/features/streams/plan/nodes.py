@@ -60,6 +60,19 @@ class TableStore:
     delays_ms: Mapping[str, int] = field(default_factory=dict)
 
 
+class Step(NamedTuple):
+    """The function that a node without state calls for each record or row, so that it can be called outside a task.
+
+    key, value   the serdes of its input
+    new_keys     the serde of its results, if they become keys
+    """
+
+    function: Callable[..., Any]
+    key: Serde
+    value: Serde
+    new_keys: Serde | None = None
+
+
 class Freezable:
     """An object whose fields can be assigned until it becomes part of a plan."""
 
@@ -93,6 +106,7 @@ class Node(Freezable):
     row_serdes      the serdes of its keys and values. They are set if a task can leave out a single change of a row
                     after a failure: see run/tasks/left_out.py
     table_store     its store, if it is a table without windows that has one
+    step            its function, if it has at most one result for each record: see `groupings.py`
     add_copy        adds the nodes that bring its records to another subtopology, and returns the last of them. Its
                     arguments are the draft to which it adds them, and the name of the copy
     add_own_copy    adds a copy of its second parent that no other node reads, and returns it. It takes the place of
@@ -121,6 +135,10 @@ class Node(Freezable):
     joined_key: Serde | None = None  # for a join of streams: the serde of the keys under which it stores records
     row_serdes: tuple[Serde, Serde] | None = None
     table_store: TableStore | None = None
+    step: Step | None = None
+    summand: Callable[..., Any] | None = (
+        None  # for a sum or mean of a grouped table: what a row adds, and later subtracts
+    )
     add_copy: Callable[[Graph, str], Node] | None = None
     add_own_copy: Callable[[Graph, str], Node] | None = None
     is_table: bool = False

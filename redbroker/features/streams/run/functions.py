@@ -13,7 +13,6 @@ from redbroker.base.callables import resolve_signature
 from redbroker.base.own_code import mark_as_own
 from redbroker.features.streams.advice.functions import (
     CHANGED_WITHOUT_RETURN,
-    ON_TIMER_NEVER_RUNS,
     check_is_one_value,
     check_runs_at_once,
     describe_function,
@@ -181,13 +180,15 @@ def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = Fals
 
 
 def adapt_on_timer(on_timer: Callable[[Any, Any], Any] | None) -> Callable[[Any, Any], Any] | None:
-    """Return what calls `on_timer`. A warning is logged if a call only creates a coroutine or a generator."""
+    """Return what calls `on_timer`. Raises STREAMS_INVALID_TOPOLOGY if a call would not run its code."""
     if on_timer is None:
         return None
     kinds = inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction
     if any(is_kind(on_timer) for is_kind in kinds):
-        ON_TIMER_NEVER_RUNS.about(function=getattr(on_timer, "__name__", on_timer)).log()
-        return on_timer
+        raise build_topology_error(
+            f"on_timer={getattr(on_timer, '__name__', on_timer)} is async or has a yield, so its code would never run."
+            " Fix: use a synchronous function, and ctx.forward"
+        )
     return FirstResultCheck(on_timer, check_is_one_value).call_with_two
 
 

@@ -9,6 +9,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           producer   producer id of the outputs      mark       until the next commit, see mark_task.lua
                           seen       largest time of a record        cause      "<time> <the record that has it>"
                           partitioner              which explains its keys, see features/streams/advice/partitioners.py
+                          example <store> <n>      JSON: an input of a group_by, see run/key_examples.py
                           noted <lookup> joined    time of the latest record that it has joined, for warnings
                           noted <lookup> deleted   time of the latest deletion in its table
                           due        stream time of its next delayed results for an internal topic

@@ -1,7 +1,6 @@
 """Programs that get advice about their functions, keys and times while they run."""
 
 import zlib
-from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
@@ -59,45 +58,10 @@ def forgets_to_return(app: RedBroker, is_fixed: bool) -> list[Step]:
     return [*ONE]
 
 
-@follows(functions.ON_TIMER_NEVER_RUNS, [["b"], ["a"]], notices=CHANGED)
-def yields_in_on_timer(app: RedBroker, is_fixed: bool) -> list[Step]:
-    def yield_key(key: str, ctx: Any) -> Iterator[Any]:
-        yield [key]
-
-    app.stream("in").process(remind_soon, on_timer=forward_key if is_fixed else yield_key).to("out")
-    return [Send("in", "a", 1), Send("in", "b", 1, 60)]
-
-
 @follows(functions.NO_ON_TIMER, [["b"], ["a"]], notices=CHANGED)
 def lacks_on_timer(app: RedBroker, is_fixed: bool) -> list[Step]:
     app.stream("in").process(remind_soon, on_timer=forward_key if is_fixed else None).to("out")
     return [Send("in", "a", 1), Send("in", "b", 1, 60)]
-
-
-@follows(functions.TIMER_IN_1970, [["a"]], notices=CHANGED)
-def sets_timer_to_duration(app: RedBroker, is_fixed: bool) -> list[Step]:
-    function = remind_soon if is_fixed else lambda value, ctx: ctx.set_timer(10_000)
-    app.stream("in").process(function, on_timer=forward_key).to("out")
-    return [Send("in", "a", 1), Send("in", "b", 1, 60)]
-
-
-@follows(functions.ASYNC_RESULT, [2])
-def hides_async_function(app: RedBroker, is_fixed: bool) -> list[Step]:
-    class Doubled:
-        def __init__(self, value: int) -> None:
-            self.value = value
-
-        def __await__(self) -> Any:
-            yield from ()
-            return 2 * self.value
-
-    async def double(value: int) -> int:
-        doubled: int = await Doubled(value)
-        return doubled
-
-    stream = app.stream("in")
-    (stream.map_async(double) if is_fixed else stream.peek(lambda value: Doubled(value))).to("out")
-    return [*ONE]
 
 
 @follows(functions.GENERATOR_RESULT, [1, 1])

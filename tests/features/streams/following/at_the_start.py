@@ -215,8 +215,8 @@ def count_rows(app: RedBroker) -> list[Step]:
 
 
 @follows(notices.OTHER_GROUPS, [1], earlier=count_rows)
-def groups_rows_differently(app: RedBroker, is_fixed: bool) -> list[Step]:
-    app.table("rows").group_by(lambda row: "all").count(store="counts").to_stream().to("out")
+def groups_rare_rows_differently(app: RedBroker, is_fixed: bool) -> list[Step]:
+    app.table("rows").group_by(lambda row: str(abs(row))).count(store="counts").to_stream().to("out")
     return []
 
 

@@ -46,6 +46,17 @@ def adds_ttl(app: RedBroker, is_fixed: bool) -> list[Step]:
     return keep_rows(app, ttl="1h", store="recent" if is_fixed else "rows")
 
 
+def count_by_value(app: RedBroker) -> list[Step]:
+    app.stream("in").group_by(str).count(store="totals").to_stream().to("out")
+    return [*ONE]
+
+
+@follows("another key than before", [1], earlier=count_by_value, notices=REPLACED)
+def groups_records_differently(app: RedBroker, is_fixed: bool) -> list[Step]:
+    app.stream("in").group_by(lambda value: "all").count(store="all" if is_fixed else "totals").to_stream().to("out")
+    return [*ONE]
+
+
 def keep_table(app: RedBroker) -> list[Step]:
     app.table("rows")
     return [Send("rows", "a", 7)]

@@ -303,9 +303,7 @@ def forward_by_yield(key: str, ctx: Any) -> Any:
     yield key
 
 
-@pytest.mark.parametrize("on_timer", [forward_async, forward_by_yield, None, lambda key, ctx: ctx.forward(key)])
-def test_an_on_timer_that_would_never_run_has_a_warning(
-    app: RedBroker, on_timer: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    app.stream("in").process(lambda value, ctx: None, on_timer=on_timer)
-    assert ("so its code never runs" in caplog.text) == (on_timer in (forward_async, forward_by_yield))
+@pytest.mark.parametrize("on_timer", [forward_async, forward_by_yield])
+def test_an_on_timer_that_would_never_run_is_refused(app: RedBroker, on_timer: Any) -> None:
+    with pytest.raises(KafkaError, match=r"so its code would never run\. Fix: use a synchronous function"):
+        app.stream("in").process(lambda value, ctx: None, on_timer=on_timer)

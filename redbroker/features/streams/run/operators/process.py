@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.hidden_headers import remove_hidden_headers
-from redbroker.features.streams.advice.functions import NO_ON_TIMER, TIMER_IN_1970
+from redbroker.features.streams.advice.functions import NO_ON_TIMER
 from redbroker.features.streams.run.functions import copy_if_mutable, treat_cancel_as_failure
 from redbroker.features.streams.run.operator import Operator
 from redbroker.features.streams.state.records import Records
@@ -89,8 +89,8 @@ class KeyContext:
     def set_timer(self, due_ms: int, *, clock: bool = False) -> None:
         """Have `on_timer` called for this key when the stream time reaches `due_ms`.
 
-        It replaces the key's earlier timer. `due_ms` is a time in ms since 1970; what looks like a duration gets a
-        warning.
+        It replaces the key's earlier timer. `due_ms` is a time in ms since 1970; what looks like a duration raises
+        ValueError. With 0, the timer is due at once.
 
         With `clock=True`, the time of the clock counts instead, also if no records arrive.
 
@@ -106,6 +106,8 @@ class KeyContext:
         except (TypeError, ValueError) as error:
             fix = "for a duration, pass ctx.timestamp_ms plus its ms"
             raise type(error)(f"due_ms = {due_ms!r} is wrong: it is a time in ms since 1970. Fix: {fix}") from None
+        if 0 < time_ms <= DURATION_MAX_MS:
+            _check_is_no_duration(self, time_ms, "clock_ms" if clock else "timestamp_ms")
         self.timer = (min(time_ms, LATEST_MS),)  # in a tuple, as for `cancel_timer`; a bare None means unchanged
         self.is_by_clock = clock
 
@@ -147,7 +149,6 @@ class Process(Operator):
         self._function = function
         self._on_timer = on_timer
         self._report_failed_timer = task.report_failed_timer
-        self._has_warned_of_duration = False
         self._next_turn_s = 0.0
         # By key, since the last records: the times of the last switch from the clock, and how many got no later.
         self._switches: dict[bytes, tuple[tuple[int, int], int]] = {}
@@ -337,8 +338,6 @@ class Process(Operator):
         [due_ms] = ctx.timer  # None if it was cancelled; putting None deletes a timer
         if self._on_timer is None and due_ms is not None:
             NO_ON_TIMER.about(operation=self._name).remind()
-        if due_ms is not None and due_ms <= DURATION_MAX_MS:
-            self._warn_if_duration(ctx, due_ms)
         if ctx.is_by_clock:
             self._timers.put(field, None)
             self._clock_timers.put(field, due_ms)
@@ -348,11 +347,11 @@ class Process(Operator):
             if has_clock_timers:
                 self._clock_timers.put(field, None)
 
-    def _warn_if_duration(self, ctx: KeyContext, due_ms: int) -> None:
-        """Warn once about a timer in 1970, unless the time that it is compared with is small, too."""
-        current_ms = ctx.clock_ms if ctx.is_by_clock else ctx.timestamp_ms
-        if current_ms >= REAL_TIME_MIN_MS and not self._has_warned_of_duration:
-            self._has_warned_of_duration = True
-            TIMER_IN_1970.about(
-                operation=self._name, due_ms=due_ms, now="clock_ms" if ctx.is_by_clock else "timestamp_ms"
-            ).remind()
+
+def _check_is_no_duration(ctx: KeyContext, due_ms: int, current_name: str) -> None:
+    """Raise ValueError for a timer in 1970, unless the attribute of `ctx` that it is compared with is small, too."""
+    if getattr(ctx, current_name) >= REAL_TIME_MIN_MS:
+        raise ValueError(
+            f"the timer {due_ms} is a time in 1970, so it would be due at once. Fix: for a duration, pass"
+            f" ctx.{current_name} + {due_ms}"
+        )

@@ -7,7 +7,6 @@ A task must read all that its senders have written before it knows which record 
 """
 
 import math
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from operator import itemgetter
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import ConsumerRecord
+from redbroker.client.work_topics import READABLE_BYTES
 from redbroker.engine.log.reading import Read
 from redbroker.features.streams.run.tasks.log_ends import get_topic
 from redbroker.features.streams.state.stream_time import STREAM_TIME_HEADER, read_sender_time
@@ -210,18 +210,18 @@ async def read_chunk(engine: Engine, topic: str, partition: int, chunk: Chunk) -
         if isinstance(result, KafkaError) or not result.batches:
             break
         for stored in result.batches:
-            records += filter(chunk.contains, _decode(stored, topic, partition))
+            records += filter(chunk.contains, decode_stored_batch(stored, topic, partition))
         offset = result.batches[-1].next_offset
     if _compute_checksum(records) != chunk.checksum:
         raise KafkaError(ErrorCode.OFFSET_NOT_AVAILABLE, f"{topic}:{partition} cannot be read again at {chunk.start}.")
     return records
 
 
-def _decode(stored: StoredBatch, topic: str, partition: int) -> list[ConsumerRecord]:
+def decode_stored_batch(stored: StoredBatch, topic: str, partition: int) -> list[ConsumerRecord]:
     """Return the records of a batch as a consumer makes them; none if it is broken."""
     with suppress(KafkaError):
         header = read_header(stored.batch)
-        payload, append_ms = read_payload(stored.batch, header, bytes_max=sys.maxsize)  # it has fitted before
+        payload, append_ms = read_payload(stored.batch, header, READABLE_BYTES)
         shape = (ConsumerRecord, (topic, partition), (stored.leader_epoch,))
         return decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
     return []

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.features.streams.advice.order_check import AgeCheck, OrderCheck
 from redbroker.features.streams.plan.delays import compute_disorder_ms, compute_input_delays
+from redbroker.features.streams.plan.groupings import list_groupings
 from redbroker.features.streams.plan.nodes import Delay
 from redbroker.features.streams.run.operator import Transform
 from redbroker.features.streams.run.operators.foreign_key import Referenced
@@ -25,6 +26,7 @@ from redbroker.features.streams.run.tasks.mixed import MixedBatches
 if TYPE_CHECKING:
     from redbroker.features.streams.plan.nodes import Node, Subtopology
     from redbroker.features.streams.run.context import TaskContext
+    from redbroker.features.streams.run.key_examples import KeyExamples
     from redbroker.features.streams.run.operator import Operator
     from redbroker.features.streams.run.tasks.left_out import LeftOut
     from redbroker.features.streams.state.records import Records
@@ -49,13 +51,15 @@ class Pipeline:
                   it
     """
 
-    def __init__(self, subtopology: Subtopology, task: TaskContext, overtakable: Collection[Node]) -> None:
+    def __init__(
+        self, subtopology: Subtopology, task: TaskContext, overtakable: Collection[Node], examples: KeyExamples
+    ) -> None:
         """Create and connect the operators, and work out how far the records of each can be behind the stream time.
 
         The operations in `overtakable` count the records that they get out of order.
         """
         self._task = task
-        operators = _create_operators(subtopology, task, overtakable)
+        operators = _create_operators(subtopology, task, overtakable, examples)
         self._operators = operators
         self._delays: dict[Operator, int] = {}  # how far the input of each can be behind the stream time, in ms
         self.sink_delays: dict[str, int] = {}
@@ -157,11 +161,12 @@ class Pipeline:
 
 
 def _create_operators(
-    subtopology: Subtopology, task: TaskContext, overtakable: Collection[Node]
+    subtopology: Subtopology, task: TaskContext, overtakable: Collection[Node], examples: KeyExamples
 ) -> dict[Node, Operator]:
     """Create the operator of each node, and connect it to its parents. In the result, parents come first."""
     operators: dict[Node, Operator] = {}
     children: dict[Node, list[Node]] = {node: [] for node in subtopology.nodes}
+    groupings = list_groupings(subtopology.plan)
     for node in subtopology.nodes:
         operator = node.make(task)
         if node.operation == "source" and node.delay is not None:
@@ -170,6 +175,9 @@ def _create_operators(
             operator.process = OrderCheck(task, node, operator.process).process  # type: ignore[method-assign]
         elif node.arguments.get("ttl"):
             operator.process = AgeCheck(task, node, operator.process).process  # type: ignore[method-assign]
+        for grouping in groupings:
+            if grouping.steps[0] is node:
+                operator.process = examples.watch(grouping, operator.process)  # type: ignore[method-assign, assignment]
         if isinstance(operator, Replacing):
             operator.references = task.references.list_tables(node)
         if isinstance(operator, TableJoin | Referenced):

@@ -24,6 +24,7 @@ from redbroker.features.streams.run.batch_size import Turns
 from redbroker.features.streams.run.counts import Counts
 from redbroker.features.streams.run.failures import Failures
 from redbroker.features.streams.run.holds import Holds
+from redbroker.features.streams.run.key_examples import KeyExamples
 from redbroker.features.streams.run.outputs.ahead import SentAhead
 from redbroker.features.streams.run.outputs.outputs import Outputs
 from redbroker.features.streams.run.references import References
@@ -248,7 +249,9 @@ class Task:
         fields = await self.commits.take(owner, self._engine.producer_ids.new_transactional())
         context = await self._create_context(fields)
         self.context = context
-        pipeline = Pipeline(self.subtopology, context, self._overtakable)
+        examples = KeyExamples(self.keys.task, fields, self._clock.now_ms, self._get_offset)
+        self._state_parts[b"examples"] = examples
+        pipeline = Pipeline(self.subtopology, context, self._overtakable, examples)
         self._pipeline = pipeline
         graces = pipeline.create_graces(self.keys.task, lambda: self.commits.number)
         await graces.restore(self.subtopology, fields)
@@ -352,6 +355,10 @@ class Task:
             return Input(source, operator, offset, one_by_one)
         order = fields.get(f"order {source.topic}", b"").decode()
         return SortedInput(source, operator, offset, one_by_one, order)
+
+    def _get_offset(self, topic: str) -> int:
+        """Return the offset up to which a topic is processed."""
+        return self.inputs.by_topic[topic].offset or 0
 
     def _list_partition_counts(self, topic_names: Iterable[str]) -> list[int]:
         """Return the number of partitions of each of these topics that exists."""

@@ -24,12 +24,12 @@ class FirstResultCheck:
         return self.call(first, second, third)
 
     def _call_and_check(self, *arguments: Any) -> Any:
-        """Call the function, and pass it and its result to the check if this is its first result."""
+        """Call the function, and pass it and its result to the check, until that has passed once."""
         result = self.function(*arguments)
         if self.call is self.function:  # the rest of the first batch
             return result
-        self.call = self.function
         self._check(self.function, result)
+        self.call = self.function
         return result
 
 

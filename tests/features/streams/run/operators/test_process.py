@@ -177,14 +177,15 @@ async def test_many_records_with_one_timer_each_are_one_batch(app: RedBroker) ->
         assert len(await t.sent("out")) == 200
 
 
-@pytest.mark.parametrize(("time_ms", "warning_count"), [(1_700_000_000_000, 1), (1_000, 0), (60_000, 0)])
-async def test_a_duration_as_timer_gets_one_warning(
-    app: RedBroker, caplog: pytest.LogCaptureFixture, time_ms: int, warning_count: int
-) -> None:
-    app.stream("in", partitions=1).process(lambda value, ctx: ctx.set_timer(5_000), on_timer=end).to("out")
+@pytest.mark.parametrize(
+    ("time_ms", "due_ms", "failure_count"),
+    [(1_700_000_000_000, 5_000, 1), (1_700_000_000_000, 0, 0), (1_000, 5_000, 0), (60_000, 5_000, 0)],
+)
+async def test_a_duration_as_timer_fails(app: RedBroker, time_ms: int, due_ms: int, failure_count: int) -> None:
+    app.stream("in", partitions=1).process(lambda value, ctx: ctx.set_timer(due_ms), on_timer=end).to("out")
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, time_ms), ("b", 1, time_ms)])
-    assert caplog.text.count("ctx.timestamp_ms + 5000") == warning_count
+        assert ["ctx.timestamp_ms + 5000" in str(error) for _, error in t.failures] == [True] * failure_count
 
 
 @pytest.mark.parametrize("due_max", [3, 1_000])
@@ -240,6 +241,7 @@ async def test_timers_that_alternate_without_end_fail(
     app: RedBroker, monkeypatch: pytest.MonkeyPatch, steps_ms: tuple[int, ...]
 ) -> None:
     monkeypatch.setattr("redbroker.features.streams.run.operators.process.STALLED_SWITCHES_MAX", 5)
+    monkeypatch.setattr("redbroker.features.streams.run.operators.process.DURATION_MAX_MS", 0)  # all times are small
 
     def alternate(key: str, ctx: KeyContext) -> None:
         ctx.state += 1
@@ -261,6 +263,7 @@ async def test_timers_may_alternate_a_few_times_or_with_later_times(
     app: RedBroker, monkeypatch: pytest.MonkeyPatch, stream_step_ms: int, clock_step_ms: int, call_count: int
 ) -> None:
     monkeypatch.setattr("redbroker.features.streams.run.operators.process.STALLED_SWITCHES_MAX", 5)
+    monkeypatch.setattr("redbroker.features.streams.run.operators.process.DURATION_MAX_MS", 0)  # all times are small
 
     def start(value: int, ctx: KeyContext) -> None:
         ctx.state = 0

@@ -223,7 +223,7 @@ async def test_without_evidence_both_records_stay(app: RedBroker, caplog: pytest
 async def test_a_record_that_fails_after_it_has_waited_is_a_dead_letter(app: RedBroker, with_table: bool) -> None:
     orders = app.stream("orders", partitions=1, dlq="dead")
     other: Any = app.table("other", partitions=1, history="1m") if with_table else app.stream("other", partitions=1)
-    wait: Any = {"grace": "1s"} if with_table else {"within": "1s"}
+    wait: Any = {"grace": "1s"} if with_table else {"within": "1s", "grace": "0s"}
     orders.join(other, lambda order, _: 6 // order, how="left", **wait).to("out")
     async with app.test() as t:
         await send_together(t, "orders", [("a", 2, 1), ("b", 0, 2), ("c", 3, 3), ("d", 1, 9_000)])

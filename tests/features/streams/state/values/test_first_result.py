@@ -1,6 +1,7 @@
-"""Functions that run without an error, but cannot do what they are meant for, get one warning."""
+"""Functions that run without an error, but cannot do what they are meant for, fail or get one warning."""
 
-from collections.abc import Callable, Generator
+import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -10,11 +11,8 @@ from redbroker import RedBroker
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
-class Pending:
-    """Can be awaited. Unlike a coroutine, it is collected without a warning of Python."""
-
-    def __await__(self) -> Generator[None]:
-        yield
+async def save() -> None:
+    pass
 
 
 SHAPES: dict[str, Callable[[Any, Any, Callable[[], Any]], Any]] = {
@@ -37,14 +35,24 @@ async def send_three(app: RedBroker, topic: str) -> None:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize(("make", "count"), [(Pending, 1), (lambda: (n for n in ()), 1), (lambda: True, 0)])
-async def test_a_result_that_has_not_run_gets_one_warning(
+@pytest.mark.parametrize(("make", "count"), [(lambda: (n for n in ()), 1), (asyncio.Future, 0), (lambda: True, 0)])
+async def test_a_generator_gets_one_warning(
     shape: str, make: Callable[[], Any], count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = RedBroker(application_id="shop", num_partitions=1)
     SHAPES[shape](app, app.stream("orders"), make)
     await send_three(app, "orders")
     assert caplog.text.count("which this operation does not") == count
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_each_call_fails_whose_coroutine_would_never_run(shape: str) -> None:
+    app = RedBroker(application_id="shop", num_partitions=1)
+    SHAPES[shape](app, app.stream("orders", on_failure="skip"), save)
+    async with app.test() as t:
+        for number in range(2):
+            await t.send("orders", number, key="a")
+        assert ["Fix: call async functions in map_async" in str(error) for _, error in t.failures] == [True, True]
 
 
 async def test_a_timer_without_on_timer_gets_one_warning(caplog: pytest.LogCaptureFixture) -> None:
