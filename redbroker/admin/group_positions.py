@@ -91,3 +91,15 @@ async def store_note(
     if not await cluster.done_journals.append(name, partition, pointer.name, 0, entry):
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"Too many records wait in {partition} to store which are done.")
     return pointer.format(position.offset)
+
+
+async def load_positions(cluster: Cluster, group: str) -> dict[TopicPartition, GroupPosition]:
+    """Return how far a group is in each partition that it has begun. A share group may have finished later records."""
+    report = await cluster.load_report(catalog.GROUP_OFFSETS, group)
+    if report is None:
+        return {}
+    positions = {TopicPartition(topic, number): GroupPosition(offset) for topic, number, offset in report["offsets"]}
+    # The commits of a consumer group also list the records that it has finished after its offset.
+    if not report["share"]:
+        positions.update(await load_noted_positions(cluster, group))
+    return positions

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.admin.dead_letters.failed_parts import extract_failed_part
+from redbroker.admin.dead_letters.inbox_limits import InboxLimits
 from redbroker.admin.dead_letters.lease import hold_lease
 from redbroker.admin.dead_letters.letters import (
     DeadLetter,
@@ -151,6 +152,7 @@ class ResendPlanner:
         self._explain_refusal = refusal
         self._routes = Routes(cluster)
         self._unread_topics = UnreadTopics(cluster)
+        self._inbox_limits = InboxLimits(cluster)
         self._siblings = Siblings(
             only_failed_group=selection.only_failed_group, is_corrected=selection.corrected is not None
         )
@@ -208,6 +210,8 @@ class ResendPlanner:
                 target = route.topic
         else:
             obstacle = await self._unread_topics.explain(dead_letter)
+            if not obstacle and selection.corrected is None:  # a corrected value is a new event at any age
+                obstacle = await self._inbox_limits.explain(dead_letter)
         if obstacle:
             return ResendStep(dead_letter, target, route, obstacle=obstacle)
         return ResendStep(dead_letter, target, route, refusal=self._explain_refusal(target))

@@ -10,6 +10,7 @@ from redbroker.admin.records.payload import Payload
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.wire.records import Record, read_header
 
@@ -187,3 +188,16 @@ class Reader:
         """Note that a read of a partition has failed, and return for how many seconds all its reads have failed."""
         now_s = time.monotonic()
         return now_s - self.failed_since_s.setdefault(partition, now_s)
+
+
+def to_consumer_record(topic: str, partition: int, record: Record) -> ConsumerRecord:
+    """Return a stored record as a handler gets it before the decoding."""
+    return ConsumerRecord(
+        topic=topic,
+        partition=partition,
+        offset=record.offset,
+        timestamp_ms=record.timestamp,
+        key=record.key,
+        value=record.value,
+        headers=record.headers,
+    )

@@ -4,7 +4,7 @@ The versions that run count. If none runs, the one that has run last does.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, NamedTuple, NotRequired, TypedDict
 
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.engine.reports.declarations import (
@@ -54,6 +54,8 @@ class DeclarationRow(TypedDict):
     tags: list[str]
     is_queue: bool
     evidence: str
+    inbox_ms: NotRequired[int]
+    """A worker of 0.12.0 does not report it."""
 
 
 class UndeclaredRow(TypedDict):
@@ -312,6 +314,7 @@ async def _load_rows(engine: Engine, uses: Sequence[Use]) -> list[DeclarationRow
             "tags": list(entry.tags),
             "is_queue": entry.is_queue,
             "evidence": (entry.evidence or HAS_SENT) if entry.role == "send" else "",
+            "inbox_ms": entry.inbox_ms,
         }
         rows.append(row)
     return rows

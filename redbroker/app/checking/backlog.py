@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
-from redbroker.admin.group_positions import load_noted_positions
+from redbroker.admin.group_positions import load_positions
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.records.payload import Payload
-from redbroker.admin.records.reader import Reader
+from redbroker.admin.records.reader import Reader, to_consumer_record
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.progress import select_retry_topics_of
 from redbroker.app.handlers.call.handler_functions import decode_with_type
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.declarations.typed_topic import TypedTopic
     from redbroker.app.handlers.subscription import Subscription
-    from redbroker.wire.records import Record
 
 REGISTRY_WAIT_S = 10.0
 SAMPLES_MAX = 500
@@ -187,18 +186,6 @@ def parse_delayed(cluster: Cluster, topic: str, partition: int, batch: str) -> l
     return [to_consumer_record(topic, partition, record)._replace(offset=NO_OFFSET) for record in records]
 
 
-async def load_positions(cluster: Cluster, group: str) -> Positions:
-    """Return how far a group is in each partition that it has begun. A share group may have finished later records."""
-    report = await cluster.load_report(catalog.GROUP_OFFSETS, group)
-    if report is None:
-        return {}
-    positions = {TopicPartition(topic, number): GroupPosition(offset) for topic, number, offset in report["offsets"]}
-    # The commits of a consumer group also list the records that it has finished after its offset.
-    if not report["share"]:
-        positions.update(await load_noted_positions(cluster, group))
-    return positions
-
-
 async def read_unhandled(
     cluster: Cluster, name: str, positions: Positions, backlog: Backlog, first_position: Position = START
 ) -> AsyncIterator[list[ConsumerRecord]]:
@@ -225,19 +212,6 @@ async def read_unhandled(
         yield records
     if reader.unstable_count:
         backlog.problems.append(f"Some records of {name} are behind an open transaction.")
-
-
-def to_consumer_record(topic: str, partition: int, record: Record) -> ConsumerRecord:
-    """Return a stored record as a handler gets it before the decoding."""
-    return ConsumerRecord(
-        topic=topic,
-        partition=partition,
-        offset=record.offset,
-        timestamp_ms=record.timestamp,
-        key=record.key,
-        value=record.value,
-        headers=record.headers,
-    )
 
 
 async def load_schemas(topic: TypedTopic[Any, Any], records: Sequence[ConsumerRecord]) -> None:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.admin.positions import Position, resolve_position
-from redbroker.admin.records.reader import Reader
-from redbroker.app.checking.backlog import START, to_consumer_record
+from redbroker.admin.records.reader import Reader, to_consumer_record
+from redbroker.app.checking.backlog import START
 from redbroker.app.shapes.shape import Field, Node, Shape
 from redbroker.base.errors import KafkaError
 

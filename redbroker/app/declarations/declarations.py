@@ -1,6 +1,6 @@
 """All that a program has declared for one app. It stays when the app stops, and a child process inherits it."""
 
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.after_set import add_after_set_header
@@ -42,7 +42,7 @@ class Declarations:
         self.relay: Callable[[], Runner] | None = None  # creates the relay; None if the app has no outbox
         self.unsent_jobs: JobFinder | None = None  # None if the app has no outbox
         self.outbox: Any = None  # the `Outbox`, if the app has one
-        self.inbox_cleaners: list[Callable[[], Coroutine[Any, Any, None]]] = []  # each deletes one inbox's old rows
+        self.inboxes: list[Any] = []  # each `Inbox` of the app
         self.databases: list[Any] = []  # the `Database` of each inbox and of the outbox
         self.create_database_probe: Callable[[], DatabaseProbe | None] = lambda: None  # for all of `databases`
         self.hooks = Hooks()

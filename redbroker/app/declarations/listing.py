@@ -14,6 +14,7 @@ from redbroker.engine.reports.declarations import Role
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.declarations.typed_topic import TypedTopic
+    from redbroker.app.handlers.subscription import Subscription
 
 OPEN_TYPES = (Any, object, bytes, dict, dict[str, Any])
 
@@ -29,6 +30,7 @@ class Declaration:
     tag_field   the field that names the type of a record. It is "function" for a job function
     tags        the values of that field. A reader without tags gets every record; one with tags only those
     evidence    what in the code shows that the app sends: "to=", "a schedule" or "a stream". Else empty
+    inbox_ms    how long the inbox of a reader remembers an event; 0 without an inbox
     """
 
     role: Role
@@ -41,6 +43,7 @@ class Declaration:
     tags: tuple[str, ...] = ()
     is_queue: bool = False
     evidence: str = ""
+    inbox_ms: int = 0
 
 
 class Tagging(NamedTuple):
@@ -78,17 +81,25 @@ def iterate_declarations(declared: Declarations) -> Iterator[Declaration]:
         if name not in declared.topics:
             yield Declaration("send", name, "", "", None, "it does not declare the topic", evidence=kind)
     for subscription in declared.subscriptions:
-        topic = declared.topics[subscription.topic.name]
-        if Any in subscription.functions:
-            yield declare_type("read", topic, group=subscription.group)
-        members = [member for member in subscription.functions if member not in (Any, NoneType)]
-        if members:
-            yield from _declare_members("read", topic, members, _find_tags(topic), group=subscription.group)
+        inbox = subscription.options["inbox"]
+        inboxes = declared.inboxes if inbox is None else [inbox]  # without the option, its handler may call `is_new`
+        inbox_ms = min((candidate._keep_ms for candidate in inboxes), default=0)
+        for declaration in _declare_read_types(declared.topics[subscription.topic.name], subscription):
+            yield replace(declaration, inbox_ms=inbox_ms)
     if declared.jobs is not None:
         for declaration in declared.jobs.iterate_declarations():
             if declaration.role == "send" and declaration.topic in evidence:
                 declaration = replace(declaration, evidence=evidence[declaration.topic])
             yield declaration
+
+
+def _declare_read_types(topic: TypedTopic[Any, Any], subscription: Subscription) -> Iterator[Declaration]:
+    """Yield a declaration for each type of event that has a handler of its own, or one for all values of the topic."""
+    if Any in subscription.functions:
+        yield declare_type("read", topic, group=subscription.group)
+    members = [member for member in subscription.functions if member not in (Any, NoneType)]
+    if members:
+        yield from _declare_members("read", topic, members, _find_tags(topic), group=subscription.group)
 
 
 def declare_sent_types(topic: TypedTopic[Any, Any]) -> Iterator[Declaration]:

@@ -11,5 +11,7 @@ SKIPPED = object()
 class HandlerInbox(Protocol):
     """An `Inbox`, as `app.inbox(…)` returns it."""
 
+    _keep_ms: int
+
     def _check_subscription(self, app: Any, to: str | None) -> None: ...
     def _wrap_handler(self, function: Callable[..., Any], to: str | None) -> Callable[..., Any]: ...

@@ -168,4 +168,5 @@ def _build_entry(declaration: Declaration, shape_hash: str) -> Entry:
         tags=declaration.tags,
         is_queue=declaration.is_queue,
         evidence=declaration.evidence,
+        inbox_ms=declaration.inbox_ms,
     )

@@ -265,8 +265,8 @@ class Instance:
             # connections, and may have a cursor or a lock in them at any time.
             if uses_django() and self.owns_event_loop and not declared.hooks.has_async:
                 self._supervise(SHARED_CONNECTIONS.keep_closing_old(), "Django's connections are not closed")
-            for clean_inbox in declared.inbox_cleaners:
-                self._supervise(clean_inbox(), "The inbox deletes no rows until the app restarts")
+            for inbox in declared.inboxes:
+                self._supervise(inbox._clean(self.connection), "The inbox deletes no rows until the app restarts")
 
     async def stop_runners(self) -> None:
         """Stop all runners. The supervisor keeps their failure, so `failure` still has it afterwards."""

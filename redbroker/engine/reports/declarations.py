@@ -40,6 +40,7 @@ class Entry(NamedTuple):
     tags: tuple[str, ...] = ()
     is_queue: bool = False
     evidence: str = ""
+    inbox_ms: int = 0
 
 
 class Manifest(NamedTuple):
@@ -115,10 +116,23 @@ def decode_manifest(text: bytes) -> Manifest | None:
 def _decode_entry(row: Any) -> Entry | None:
     """Return an entry of a manifest, or None if it is malformed. One that reads has a group, and no other has."""
     match row:
-        case ["send" | "read" as role, topic, group, name, shape, reason, field, list(tags), bool(is_queue), how, *_]:
+        case [
+            "send" | "read" as role,
+            topic,
+            group,
+            name,
+            shape,
+            reason,
+            field,
+            list(tags),
+            bool(is_queue),
+            how,
+            *rest,
+        ]:
             has_strings = all(isinstance(text, str) for text in (topic, group, name, shape, reason, field, how, *tags))
             if has_strings and bool(group) == (role == "read"):
-                return Entry(role, topic, group, name, shape, reason, field, tuple(tags), is_queue, how)
+                inbox_ms = rest[0] if rest and isinstance(rest[0], int) else 0  # 0.12.0 does not store it
+                return Entry(role, topic, group, name, shape, reason, field, tuple(tags), is_queue, how, inbox_ms)
     return None
 
 

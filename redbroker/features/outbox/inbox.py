@@ -12,12 +12,11 @@ from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
-from redbroker.base.periodic import repeat
 from redbroker.base.resent_header import read_original_position
-from redbroker.client.failure_headers import format_origin, parse_origin, read_rerun_id
+from redbroker.client.failure_headers import find_earlier_attempts, format_origin, parse_origin, read_rerun_id
 from redbroker.features.jobs.app.job import Job
 from redbroker.features.outbox.connection import Execute, SqlConnection
-from redbroker.features.outbox.database import AsyncTransaction, Statements, describe_error
+from redbroker.features.outbox.database import AsyncTransaction
 from redbroker.features.outbox.database_probe import add_database
 from redbroker.features.outbox.dialects import execute_insert
 from redbroker.features.outbox.handler_transaction import TransactionalHandler
@@ -28,19 +27,17 @@ from redbroker.wire.schema_ids import read_id_prefix
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
+    from redbroker.app.handlers.subscription import Subscription
+    from redbroker.app.wiring.connection import Connection
+    from redbroker.client.types import ConsumerRecord
 
 log = logging.getLogger(__name__)
 
-ROWS_MAX = 5_000
-EXPIRE_S = 60.0
 INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING"
 INSERT_FOR_REPLAY = """INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?), (?, NOW_MS + ?)
     ON CONFLICT DO NOTHING RETURNING id"""
 ROW_UNLESS_KNOWN = "SELECT ?, NOW_MS + ? WHERE NOT EXISTS (SELECT 1 FROM redbroker_inbox WHERE id IN ({ids}))"
 FORGET = "DELETE FROM redbroker_inbox WHERE id = ?"
-EXPIRE = f"""DELETE FROM redbroker_inbox WHERE expires_ms < NOW_MS AND id IN (
-    SELECT id FROM redbroker_inbox WHERE expires_ms < NOW_MS ORDER BY expires_ms LIMIT {ROWS_MAX}
-) RETURNING 1"""
 
 
 class Inbox:
@@ -58,7 +55,7 @@ class Inbox:
         self._database = create_database(database)
         self._keep_ms = to_ms("keep", keep, min_ms=1_000, max_ms=TIMEDELTA_MS_MAX)
         self._declared = declared
-        declared.inbox_cleaners.append(self._delete_expired_rows)
+        declared.inboxes.append(self)
         add_database(declared, self._database)
 
     @overload
@@ -218,21 +215,24 @@ class Inbox:
             self._logged_messages.add(message)
             log.log(level, "%s", message)
 
-    async def _delete_expired_rows(self) -> None:
-        """Delete the rows that are older than `keep` regularly, until cancelled. Errors are only logged."""
-        statements = Statements(self._database)
+    def _clean(self, connection: Connection) -> Coroutine[Any, Any, None]:
+        """Return what deletes the rows that are older than `keep` regularly, until cancelled."""
+        from redbroker.features.outbox.inbox_cleaner import InboxCleaner  # a process that only sends needs none
 
-        async def delete() -> None:
-            try:
-                await _delete_in_chunks(statements, EXPIRE + ON_SHARED_INBOX)
-                await _delete_in_chunks(statements, EXPIRE)
-            except Exception as error:  # each driver has its own errors for a database that is away
-                log.warning("The inbox cannot delete its old rows, and tries again: %s", describe_error(error))
+        subscriptions = [
+            subscription
+            for subscription in self._declared.subscriptions
+            if subscription.options["inbox"] in (self, None)  # without the option, its handler may call `is_new`
+        ]
+        return InboxCleaner(connection, self._database, self._keep_ms, subscriptions, self._list_row_ids).run()
 
-        try:
-            await repeat("The cleaning of the inbox", delete, min(EXPIRE_S, self._keep_ms / 1000))
-        finally:
-            await statements.close()
+    def _list_row_ids(self, subscription: Subscription, record: ConsumerRecord) -> list[str]:
+        """Return the ids of all rows by which this inbox may recognise a stored record."""
+        topic = subscription.topic.name
+        event = Context(record, find_earlier_attempts(record, topic), subscription.group, self._declared.sender.send)
+        event._topic = topic
+        earlier_ids, _ = self._make_earlier_row_ids(event)
+        return [self._make_row_id(_identify(event, self._declared)), *earlier_ids]
 
 
 class PendingResult:
@@ -250,11 +250,6 @@ class PendingResult:
     def __bool__(self) -> bool:
         self._coroutine.close()
         raise TypeError("The transaction is async. Fix: `if await inbox.is_new(…)`.")
-
-
-async def _delete_in_chunks(statements: Statements, delete: str) -> None:
-    while len(await statements.run(delete)) == ROWS_MAX:
-        pass  # there may be more
 
 
 def _build_insert_unless_known(values: list[Any], known_ids: list[str]) -> tuple[str, list[Any]]:

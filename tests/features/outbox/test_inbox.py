@@ -21,7 +21,7 @@ from redbroker import (
     Retry,
 )
 from redbroker.engine.groups.offsets import Commit
-from redbroker.features.outbox.inbox import ROWS_MAX
+from redbroker.features.outbox.inbox_cleaner import ROWS_MAX
 from tests.admin.renaming.test_moving import rename
 from tests.features.outbox.virtual_table import VirtualTable
 from tests.support.command import own_process
