@@ -13,10 +13,10 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.metadata.configs import METADATA_MIN
 from redbroker.engine.rules.done_journal import JournalEntry, create_name
 from redbroker.engine.rules.done_records import format_done
+from redbroker.engine.rules.group_position import GroupPosition
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
-    from redbroker.engine.rules.group_position import GroupPosition
 
 METADATA_MAX = 4_096
 """Unless the cluster sets a lower limit."""

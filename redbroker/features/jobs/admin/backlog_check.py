@@ -4,9 +4,10 @@ import json
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from redbroker.admin.group_positions import load_positions
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.progress import RECORDS_MAX
-from redbroker.app.checking.backlog import Backlog, load_positions, parse_delayed, read_unhandled
+from redbroker.app.checking.backlog import Backlog, parse_delayed, read_unhandled
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.features.jobs.admin import queue_catalog
