@@ -27,7 +27,6 @@ class Service:
         configs = {"max.message.bytes": 2_000}
         self.topics = {name: self.app.topic(name, key=str, value=str, configs=configs) for name in ("orders", "audit")}
         self.outbox = self.app.outbox(database, poll=poll, **options)
-        ignore_topic_limits(self.outbox)
 
     def add(self, db: Any, *values: str, topic: str = "orders") -> None:
         for value in values:

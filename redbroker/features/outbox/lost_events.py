@@ -24,7 +24,7 @@ REMEDY = "Call outbox.add before the commit, or commit again after it."
 def report_lost_event(sender: Sender, topic: str) -> RuntimeError:
     """Log the loss, put it on the list of problems, and fail a running `app.test()`. Return the error to raise.
 
-    Raising alone is not enough: a web framework may close the session after its response, and nobody may close it.
+    Raising alone is not enough: a web framework may close the session after its response, or never.
     """
     message = LOST.format(topic=topic)
     error = RuntimeError(message)

@@ -15,7 +15,7 @@ from redbroker.features.outbox.events import Event
 from tests.features.outbox.virtual_table import VirtualTable
 from tests.support.apps import host_of
 from tests.support.outbox_service import column
-from tests.support.relays import RelayWatch, Service
+from tests.support.relays import RelayWatch, Service, ignore_topic_limits
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -132,6 +132,7 @@ async def test_rows_behind_a_rejected_one_are_read_only_after_a_count(
     monkeypatch.setattr(relay, "LOOK_S", 1.0)
     monkeypatch.setattr(dispatcher, "RETRY_MS", 3_600_000)
     service = Service(valkey.url, engine, poll="1ms")
+    ignore_topic_limits(service.outbox)
     service.commit(engine, "ann:" + "x" * 3_000, *(f"ann:{number}" for number in range(reader.ROWS_MAX)))
     async with service.app:
         await until(lambda: service["failed"] == 1)

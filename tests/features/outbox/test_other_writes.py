@@ -127,9 +127,9 @@ async def test_a_second_engine_and_code_outside_of_the_call_may_write(engine: sa
 
     def bill(order: bytes) -> None:
         commit(second_engine, BILL)
-        stranger = threading.Thread(target=commit, args=(engine, BILL), context=contextvars.Context())
-        stranger.start()
-        stranger.join()
+        thread = threading.Thread(target=commit, args=(engine, BILL), context=contextvars.Context())
+        thread.start()
+        thread.join()
 
     assert not await list_errors(engine, bill)
     assert column(engine, INVOICES) == [1, 1]

@@ -6,7 +6,7 @@ along with the events.
 Some exceptions cannot be seen: a framework closes a scoped session after it has handled them, and Python frees a
 forgotten session at any time. There, the events count as lost only if the session has committed before.
 
-SQLAlchemy has no event that tells `close` from a rollback in time, so this wraps its methods `close`.
+SQLAlchemy has no event that distinguishes `close` from a rollback in time, so this wraps its methods `close`.
 """
 
 import functools
