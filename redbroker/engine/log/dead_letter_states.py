@@ -52,6 +52,19 @@ async def load_partition_letter_states(storage: Storage, partition: Partition) -
     return DeadLetterStates(OffsetRanges((closed or b"").decode()), OffsetRanges((dismissed or b"").decode()))
 
 
+async def has_open_letters(storage: Storage, log: Log, topic: Topic) -> bool:
+    """Return whether a dead-letter topic has an offset that is not closed. Raises KafkaError."""
+    all_bounds = await log.bounds([(topic, index) for index in range(topic.partitions)])
+    for index, bounds_or_error in enumerate(all_bounds):
+        bounds = value_or_raise(bounds_or_error)
+        letter_states = await load_partition_letter_states(storage, log.partitions.get(topic, index))
+        start = bounds.log_start_offset
+        end = bounds.high_watermark
+        if letter_states.closed.count(start, end) < end - start:
+            return True
+    return False
+
+
 async def store_letter_states(
     storage: Storage,
     log: Log,

@@ -31,6 +31,7 @@ from tests.system.faults.queue_clients import OnPurpose
 QUIET_S_MAX = 100
 """A run ends if no job has begun for so long. A lock lasts a minute, and a set may take as long to miss a member."""
 MONTH_S = 31 * 86_400
+KEEP_S = 86_400
 
 
 class SetRun(BaseRun):
@@ -68,6 +69,8 @@ class SetRun(BaseRun):
             await self._wait_for_end()
             await self._note_sets_and_records()
             self.history.ended_s = time.monotonic()
+            if await self._cluster.find_topic("documents.dlq"):  # its open dead letters would keep their sets
+                await self._connection.engine.topics.delete("documents.dlq")
         await self._note_leftovers()
 
     # --- faults --------------------------------------------------------------------------------------------------
@@ -222,11 +225,13 @@ class SetRun(BaseRun):
 
     async def _note_leftovers(self) -> None:
         """Start a service a month later. Then search all of Redis, except the logs, for the ids of sets and jobs."""
-        for service in self._services:
-            service.is_stopping = True
-        await wait_until(lambda: all(service.process.is_dead for service in self._services))
+        await self._stop_services()
         self._kill(self._worker.process)
         self._machine.now_s += MONTH_S
+        await self._start_service(through_worker=False)
+        await asyncio.sleep(5)  # it releases the sets whose final jobs have not succeeded
+        await self._stop_services()
+        self._machine.now_s += KEEP_S
         await self._start_service(through_worker=False)
         for _ in range(10):
             await asyncio.sleep(2.3)
@@ -234,6 +239,11 @@ class SetRun(BaseRun):
             if not self.history.leftovers:
                 return
             self._machine.now_s += 300  # the unique keys of finished jobs are deleted every five minutes
+
+    async def _stop_services(self) -> None:
+        for service in self._services:
+            service.is_stopping = True
+        await wait_until(lambda: all(service.process.is_dead for service in self._services))
 
     def _find_leftovers(self) -> list[str]:
         ids = list(self.history.job_ids.values())

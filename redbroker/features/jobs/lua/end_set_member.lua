@@ -2,7 +2,7 @@
 --
 -- The first outcome of a member stays, except that a success replaces a failure: the job was redriven. A finished set
 -- stays finished. An empty `token` stands for the final job. Unless that has failed, and may be redriven, the set is
--- then kept for only `keep_ms` more. A set that waits for this final job is checked now.
+-- then released: it is kept for only `keep_ms` more. A set that waits for this final job is checked now.
 --
 -- KEYS     sets set_members set_times schedules
 -- ARGV     id token outcome result
@@ -16,7 +16,11 @@ if not set then return 0 end
 if #result <= SMALL_BYTES then allow_when_full(sets) end
 if token == '' then
   free_name(sets, id, '>' .. set.unique)
-  if set.state == 'finished' and outcome ~= 'failed' then set_due(set_times, id, clock() + set.keep_ms) end
+  if set.state == 'finished' and outcome ~= 'failed' then
+    set.is_released = 1
+    store_set(sets, id, set)
+    set_due(set_times, id, clock() + set.keep_ms)
+  end
   local next_id = redis.call('HGET', sets, '@' .. set.unique)
   local next_set = next_id and load_set(sets, next_id)
   if next_set and next_set.after == id then set_due(set_times, next_id, 0, schedules) end

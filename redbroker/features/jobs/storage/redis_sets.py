@@ -3,7 +3,9 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.engine.log.dead_letter_states import has_open_letters
 from redbroker.engine.shares.delayed import RecordLocation
+from redbroker.features.jobs.rules.set_ids import FINAL
 from redbroker.features.jobs.storage.changes import QueueChanges, replace_timestamp
 from redbroker.features.jobs.storage.job_sets import SETS_PARTITION
 from redbroker.features.jobs.storage.origin import Origin
@@ -94,7 +96,9 @@ class RedisSets:
         waiting_sets = []
         for id in ids:
             job_set = await self.read_set(topic, id)
-            if job_set is not None and job_set.unfinished:
+            if job_set is not None and job_set.state == "finished":
+                await self._release_unless_needed(topic, id)
+            elif job_set is not None and job_set.unfinished:
                 waiting_sets.append(job_set)
             else:  # a process may have died between the last member and the final job
                 await self.send_final_job(topic, id)
@@ -114,6 +118,21 @@ class RedisSets:
         if batch and not await self.is_set_held(topic, id):
             now_ms = await self._engine.delayed.now_ms(topic)
             await self._parts.job_sets.finish(topic, id, replace_timestamp(batch, now_ms))
+
+    async def _release_unless_needed(self, topic: Topic, id: str) -> None:
+        """Let a finished set expire, unless its final job can still run, or may be an open dead letter.
+
+        Any open dead letter of the queue keeps the set, because finding its own one would take a read of all of them.
+        """
+        if await self._has_open_dead_letters() or not await self._has_final_ended(topic, id):
+            return
+        await self._parts.job_sets.end_member(topic, id, FINAL, "expired", b"")
+
+    async def _has_open_dead_letters(self) -> bool:
+        """Return whether the queue has a dead letter that was neither redriven nor dismissed."""
+        engine = self._engine
+        dead_letter_topic = await engine.topics.find(engine.topics.configs.get_dead_letter_topic(self._queue))
+        return dead_letter_topic is not None and await has_open_letters(engine.storage, engine.log, dead_letter_topic)
 
     async def _has_final_ended(self, topic: Topic, id: str) -> bool:
         """Return whether the final job of a finished set neither runs nor can still start."""

@@ -39,7 +39,8 @@ class JobSet:
     is_new   False if `open_set` has found the set of an earlier attempt, or a running one with the same `unique` key.
              Then `add` stores nothing in that block
 
-    A set is kept for the `keep` of its final job's queue after that job has ended, or for 30 days if it has failed.
+    A set is kept for the `keep` of its final job's queue after that job has ended. If it has failed, the set stays
+    for 30 days, and after that while the queue has open dead letters.
     """
 
     def __init__(self, sender: Sender, id: str, additions: Additions | None = None, *, is_new: bool = True) -> None:

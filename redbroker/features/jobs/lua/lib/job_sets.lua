@@ -15,7 +15,7 @@
 --   @><unique key>   the id of the set with this key whose final job has the turn: see take_final_turn.lua
 --
 -- `set_members` has "<id><UNSENT or SENT><number, 10 digits>" for each member that has not ended, all with the score 0.
--- `set_times` has the ids, scored by the time when a running set is checked next, or when another one is deleted.
+-- `set_times` has the ids, scored by the time when a set is checked next, or when it is deleted.
 --
 -- USES     share_ranges
 local UNSENT, SENT = '0', '1'

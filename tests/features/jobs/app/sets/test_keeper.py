@@ -8,6 +8,7 @@ import pytest
 
 from redbroker import Job, JobError, Producer, RedBroker, Retry, TryAgain
 from redbroker.base.resent_header import build_resent_headers
+from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.features.jobs.app.sets.test_job_set import Scanner
 from tests.manual.test_queues_page import read_blocks
 from tests.support.servers import Server, wait_until
@@ -16,10 +17,14 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-async def redrive(server: Server, queue: str) -> None:
-    words = "queue", "redrive", queue, "--yes", "--storage", server.url
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "redbroker", *words)
+async def run_command(server: Server, *words: str) -> None:
+    options = "--yes", "--storage", server.url
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "redbroker", *words, *options)
     assert await process.wait() == 0
+
+
+async def redrive(server: Server, queue: str) -> None:
+    await run_command(server, "queue", "redrive", queue)
 
 
 async def test_redrives_finish_the_document_of_the_guide(valkey: Server) -> None:
@@ -67,6 +72,57 @@ async def test_redrives_finish_the_document_of_the_guide(valkey: Server) -> None
         assert [member.result async for member in job_set.members()] == ["unpacked", "text", None]
     assert (errors, published) == (["unpack {}: failed"], [("published", 7)])
     assert (status.state, status.total, status.failed, status.unfinished) == ("finished", 3, 0, 0)
+
+
+@pytest.mark.parametrize("final", ["is an open dead letter", "waits", "is dismissed"])
+async def test_an_old_set_stays_while_its_final_job_can_run(valkey: Server, final: str) -> None:
+    app = RedBroker(valkey.url)
+    documents = app.queue("documents", retry=Retry(on=()))
+    is_repaired = final == "waits"
+    published = []
+
+    @app.queue("pages").function
+    async def read() -> str:
+        return "text"
+
+    @documents.function
+    async def publish(job: Job) -> None:
+        assert is_repaired
+        published.extend([member.result async for member in job.set.members()])
+
+    async def is_finished() -> bool:
+        return (await job_set.status()).state == "finished"
+
+    async def set_paused(*, is_paused: bool) -> None:
+        await app.connection.engine.topics.configs.change_group("documents", {"queue.paused": str(is_paused).lower()})
+
+    async with app, asyncio.timeout(40):
+        await set_paused(is_paused=final == "waits")
+        async with publish.open_set() as job_set:
+            await job_set.add(read)
+        await until(is_finished)
+        if final != "waits":
+            await until(lambda: sum(queue["dead"] for queue in app.health()["queues"]))
+    if final == "is dismissed":
+        await run_command(valkey, "dlq", "dismiss", "documents.dlq", "--all")
+    async with app.sending():
+        engine = app.connection.engine
+        times_key = "rb:{documents:0}:set_times"
+        [set_id] = valkey.command("ZRANGE", times_key, 0, -1)
+        valkey.command("DEL", *valkey.command("KEYS", f"*{set_id.decode()}*"))  # the status expires, too
+        for _ in range(3):  # the set's time is over
+            valkey.command("ZADD", times_key, "XX", 0, set_id)
+            await RedisStore(engine, "documents", 5).take_due_sets(engine.topics.get("documents"))
+    if final == "is dismissed":
+        assert not valkey.command("KEYS", "rb:{documents:0}:set*")
+        return
+    is_repaired = True
+    if final != "waits":
+        await redrive(valkey, "documents")
+    async with app:
+        await set_paused(is_paused=False)
+        await until(lambda: published)
+    assert published == ["text"]
 
 
 async def test_a_member_is_repaired_while_its_set_runs(valkey: Server) -> None:
