@@ -96,22 +96,39 @@ class FinishedRetries:
         """Return the offsets of the partitions with repairs, each lowered to the first repair that must stay.
 
         Repairs are the records that a command has resent to the group, in `….retry-0`. Finished ones stay until a
-        cutoff time, because they show that their originals were repaired.
+        cutoff time, because they show that their originals were repaired. An open dead letter outlasts that time, and
+        then keeps them all: it may be a second one of a repaired record, and must not be resent.
         """
         partitions = [partition for partition in offsets if partition.topic.endswith(RERUN_SUFFIX)]
         if not partitions:
             return {}
-        first_offsets = await self._consumer.offsets_for_times(dict.fromkeys(partitions, self._compute_cutoff_ms()))
-        return {
+        cutoff_ms = self._compute_cutoff_ms()
+        first_offsets = await self._consumer.offsets_for_times(dict.fromkeys(partitions, cutoff_ms))
+        limited_offsets = {
             partition: offsets[partition] if first_offset is None else min(offsets[partition], first_offset)
             for partition, first_offset in first_offsets.items()
         }
+        unchanged_offsets = {partition: self._deleted_before.get(partition, 0) for partition in partitions}
+        if limited_offsets != unchanged_offsets and await self._has_dead_letter_before(cutoff_ms):
+            return unchanged_offsets
+        return limited_offsets
+
+    async def _has_dead_letter_before(self, time_ms: int) -> bool:
+        """Return whether a dead-letter topic of the subscription begins with a record from before this time."""
+        partitions = []
+        for name in self._subscription.dead_letter_topics:
+            if topic := self._engine.topics.all().get(name):
+                partitions += [TopicPartition(name, index) for index in range(topic.partitions)]
+        if not partitions:
+            return False
+        first_offsets = await self._consumer.offsets_for_times(dict.fromkeys(partitions, 0))
+        return first_offsets != await self._consumer.offsets_for_times(dict.fromkeys(partitions, time_ms))
 
     def _compute_cutoff_ms(self) -> int:
         """Return the timestamp from which finished repairs (records that a command has resent) must be kept.
 
-        They are the only proof of the repair, so they stay as long as their originals or dead letters can still be
-        stored.
+        They are the only proof of the repair, so they stay as long as their originals or closed dead letters can
+        still be stored.
         """
         retentions_ms = [DEAD_LETTER_RETENTION_MS]
         for name in (self._subscription.topic.name, *self._subscription.dead_letter_topics):

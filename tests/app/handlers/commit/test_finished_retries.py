@@ -1,6 +1,8 @@
 """Retries are deleted when they are done, and only then."""
 
 import asyncio
+import sys
+import time
 
 import pytest
 
@@ -78,4 +80,38 @@ async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, m
         assert await records_in(engine, shared) == 1
         await engine.offsets.commit("eu.billing", [Commit(shared, 0, 1)])
         while await records_in(engine, shared):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+async def test_an_old_repair_stays_as_long_as_an_older_dead_letter(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the repair tells `dlq retry` that the record of a dead letter is handled."""
+    in_a_year_ms = time.time_ns() // 1_000_000 + 365 * 86_400_000
+    monkeypatch.setattr(finished_retries.FinishedRetries, "_compute_cutoff_ms", lambda _: in_a_year_ms)
+    monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)
+    app = RedBroker(valkey.url)
+    seen = list[str]()
+
+    @app.topic("orders", value=str, partitions=1).subscribe(group="billing", retry=Retry(attempts=1))
+    async def bill(order: str) -> None:
+        seen.append(order)
+        assert len(seen) > 1
+
+    async with app, asyncio.timeout(40):
+        engine = app.connection.engine
+        await app.send("orders", "tea")
+        await until(lambda: engine.topics.get("billing.dlq"))
+        while not await records_in(engine, "billing.dlq"):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        words = "dlq", "retry", "billing.dlq", "--all", "--yes", "--storage", valkey.url
+        process = await asyncio.create_subprocess_exec(sys.executable, "-m", "redbroker", *words)
+        assert await process.wait() == 0
+        repairs = TopicPartition("orders.billing.retry-0", 0)
+        while (await engine.offsets.fetch("billing", [repairs]))[repairs].offset != 1:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        await until_called(finished_retries, "delete_before", 3)
+        assert await records_in(engine, repairs.topic) == 1
+        await engine.topics.delete("billing.dlq")
+        while await records_in(engine, repairs.topic):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
