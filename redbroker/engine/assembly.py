@@ -6,14 +6,14 @@ import logging
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from redbroker.base.background import run_all
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.engine import Engine
 from redbroker.engine.health.findings import Finding
-from redbroker.engine.keys import MetaKeys
+from redbroker.engine.keys import MetaKeys, copies_key
 from redbroker.engine.metadata.durability import Durability
 from redbroker.engine.redis.checks import check_topics
 from redbroker.engine.redis.inspection import inspect
@@ -25,6 +25,8 @@ from redbroker.engine.redis.routing.master_failures import MasterFailures
 from redbroker.engine.roles import writing
 from redbroker.engine.roles.candidate import Candidate
 from redbroker.engine.roles.writing import LateRelay
+from redbroker.engine.startup import LossyStorageError
+from redbroker.engine.storage import parse_info
 from redbroker.engine.storage_url import is_embedded
 
 log = logging.getLogger(__name__)
@@ -38,6 +40,11 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 MEMORY_CLUSTER_ID = "in-memory-cluster-0000"
+IGNORED_VOTERS = (
+    "Voters select the master of this Redis, but storage_url does not name them, so a failover could lose what this"
+    " process writes. Fix: set storage_url to redis+voters://HOST:PORT,… with the addresses of the voters. If you have"
+    " removed the voters for good, run `DEL {key}` in Redis."
+)
 ACCEPTED_URLS: set[str] = set()
 """The storages with which this process, or the one that has forked it, has started. They are not refused later."""
 
@@ -108,7 +115,7 @@ async def open_engine(settings: Settings, extensions: Extensions, storage: Redis
 
 
 async def refuse_lossy_storage(engine: Engine) -> list[Finding]:
-    """Implement `Engine.refuse_lossy_storage`. A Redis without such findings costs no request and no import."""
+    """Implement `Engine.refuse_lossy_storage`. A single Redis without such findings costs no request and no import."""
     url = engine.settings.storage_url
     if engine.settings.storage_disposable or url in ACCEPTED_URLS:
         return []
@@ -117,8 +124,31 @@ async def refuse_lossy_storage(engine: Engine) -> list[Finding]:
             from redbroker.engine.lossy_masters import refuse_lossy_masters
 
         await refuse_lossy_masters(engine)
+    await _refuse_ignored_voters(cast("RedisStorage", engine.storage))
     ACCEPTED_URLS.add(url)
     return [risk for risk in engine.risks if risk.may_refuse_start]
+
+
+async def _refuse_ignored_voters(storage: RedisStorage) -> None:
+    """Raise `LossyStorageError` if voters select the masters, but `storage_url` does not name them.
+
+    Such a process could go on writing to a master that the voters have replaced.
+    """
+    topology = storage.topology
+    if topology.quorum is not None or not any(master.replicas for master in topology.masters):
+        return
+    key = copies_key(slot=0) if topology.cluster else copies_key()
+    try:
+        epoch, voted_epoch, replication_id = await storage.call(key, "HMGET", key, "epoch", "voted_epoch", "rid")
+    except KafkaError as error:
+        if error.retriable:
+            raise
+        return  # the Redis user may not read the copy list
+    if voted_epoch is None or voted_epoch != epoch:
+        return
+    info = parse_info(await storage.call(key, "INFO", "replication"))
+    if info.get("master_replid") == replication_id.decode():  # otherwise the list comes from a restored backup
+        raise LossyStorageError(ErrorCode.POLICY_VIOLATION, IGNORED_VOTERS.format(key=key.decode()))
 
 
 async def _catch_up(engine: Engine, storage: RedisStorage, replica_counts: ReplicaCounts | None) -> None:

@@ -74,7 +74,7 @@ class Orders:
             self._step += 1
             others = " ".join(sorted(order.required - {order.copy}))
             name_copies = script("name_copies", LUA).source
-            write_list = ("EVAL", name_copies, 1, key, shard.epoch, self._term, self._step, others)
+            write_list = ("EVAL", name_copies, 1, key, shard.epoch, self._term, self._step, others, int(order.promote))
             (info,) = await self._ask(connection, ("INFO", "replication"))
             if parse_info(info)["role"] == "master" or not order.promote:
                 # Only write the list. If the server is a replica that must not be promoted, it rejects the write.

@@ -10,10 +10,11 @@ import pytest
 
 from redbroker import Consumer, Producer
 from redbroker.base.errors import KafkaError
+from redbroker.engine import assembly
 from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import StorageError
-from redbroker.features.quorum.adoption import adopt, finish
+from redbroker.features.quorum.adoption import adopt, finish, go_back
 from redbroker.features.quorum.won_term import VoterConnections
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster, a_master, a_sentinel
@@ -221,6 +222,32 @@ def test_voters_that_have_a_cluster_are_rejected(voters: list[Voter], single: li
     assert asyncio.run(adopt(old, new, copies_min=2)).cluster_id == adopted.cluster_id, "it can be repeated"
     with a_master(1) as (other, _), pytest.raises(StorageError, match="is a voter of another cluster"):
         asyncio.run(adopt(Settings(storage_url=other.url), new, copies_min=2))
+
+
+def test_a_sender_that_ignores_the_voters_is_refused_only_while_they_select_the_master(
+    voters: list[Voter], single: list[Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("redbroker_storage_disposable")
+    old = Settings(storage_url=single[0].url)
+    quorum = Quorum([single], voters, {})
+
+    async def start_sender(url: str) -> None:
+        monkeypatch.setattr(assembly, "ACCEPTED_URLS", set())
+        async with Producer(url):
+            pass
+
+    async def adopt_and_go_back() -> None:
+        await adopt(old, quorum.settings, copies_min=1)
+        await asyncio.to_thread(quorum.wait_in_sync)
+        await start_sender(single[0].url)
+        await finish(old, quorum.settings)
+        await start_sender(quorum.url)
+        with pytest.raises(StorageError, match=r"set storage_url to redis\+voters://"):
+            await start_sender(single[0].url)
+        await go_back(old, quorum.settings)
+        await start_sender(single[0].url)
+
+    asyncio.run(adopt_and_go_back())
 
 
 def test_the_command_prints_the_next_step(voters: list[Voter], single: list[Server]) -> None:

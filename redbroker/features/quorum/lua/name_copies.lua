@@ -3,11 +3,14 @@
 -- The list is valid only for the present history of the data, so it contains the replication id. Only a newer epoch,
 -- term or step may replace it: a leader of the voters that was replaced, or a late command, changes nothing.
 --
+-- If the voters select the masters, the field `voted_epoch` equals `epoch`. A process that ignores the voters does not
+-- start then. It is no flag, because voters of 0.12.0 would leave that in place when Redis selects the masters again.
+--
 -- Returns the replication id, and the end of the replication stream. A copy that has this offset has every write that
 -- was acknowledged without it.
 --
 -- KEYS     copies
--- ARGV     epoch:int term:int step:int required
+-- ARGV     epoch:int term:int step:int required is_voted:int
 -- RETURNS  replication_id offset
 -- USES     allow_when_full
 
@@ -24,4 +27,5 @@ local info = redis.call('INFO', 'replication')
 local replication_id = string.match(info, 'master_replid:(%x+)')
 allow_when_full(copies)
 redis.call('HSET', copies, 'epoch', epoch, 'term', term, 'step', step, 'rid', replication_id, 'required', required)
+if is_voted == 1 then redis.call('HSET', copies, 'voted_epoch', epoch) end
 return {replication_id, tonumber(string.match(info, 'master_repl_offset:(%d+)'))}

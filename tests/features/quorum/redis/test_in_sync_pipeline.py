@@ -63,7 +63,7 @@ async def storage(copies: list[Server], tmp_path: Path) -> AsyncIterator[RedisSt
 def name(master: Server, required: list[Server]) -> None:
     """Write the copy list of the master."""
     names = " ".join(each.address for each in required)
-    master.command("EVAL", script("name_copies", quorum.LUA).source, 1, copies_key(), 1, 1, next(STEPS), names)
+    master.command("EVAL", script("name_copies", quorum.LUA).source, 1, copies_key(), 1, 1, next(STEPS), names, 1)
 
 
 async def acked(storage: RedisStorage, key: str, number: int = 1, replicas: int = 1, timeout_ms: int = 5_000) -> int:
