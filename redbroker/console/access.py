@@ -42,7 +42,7 @@ Only the worker knows the secret. So other programs on this machine cannot name 
 KAFKA_LOGIN_HEADER = b"x-redbroker-kafka-login"
 """A header that the worker adds, too: 1 if the Kafka port accepts the login of this user."""
 FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-real-ip")
-"""Headers of reverse proxies. Their users may not be able to connect to the Kafka port."""
+"""Headers of reverse proxies. Their users can be on any machine, and may be unable to connect to the Kafka port."""
 
 ManagingNeed = Literal["", "worker", "kafka_login"]
 NEEDS_KAFKA_LOGIN = "To change users, ACLs and quotas, log in with a user that the Kafka port accepts, too."
@@ -207,6 +207,8 @@ class Access:
         settings = engine.settings
         self.acls_off = (of_worker or bool(secret)) and not checks_acls(settings, parse_listeners(settings))
         """True if the worker is known to check no ACLs. It is False for a console that no worker has started."""
+        self.allows_remote_anonymous = settings.http_allow_anonymous
+        """True if users on other machines need no login, including those behind a reverse proxy."""
         self.through_worker = bool(secret)
         """True if a worker forwards all requests. A request then proves that at least one worker runs."""
         self.takes_passwords = self.only_here or settings.http_tls or settings.sasl_secrets_without_tls
@@ -228,9 +230,14 @@ class Access:
             session = Session(host, principal, "http")
             managing_needs = "" if headers.get(KAFKA_LOGIN_HEADER) == b"1" else "kafka_login"
         # An anonymous user behind a reverse proxy may be unable to reach the Kafka port, so they must log in first.
-        if session.principal == ANONYMOUS and any(name in request.headers for name in FORWARDING_HEADERS):
+        if session.principal == ANONYMOUS and is_forwarded(request):
             managing_needs = managing_needs or "kafka_login"
         return ConsoleUser(session, self._authorizer, self._audit, self._may_change, managing_needs)
+
+
+def is_forwarded(request: Request) -> bool:
+    """Return whether a request shows that it has come through a reverse proxy."""
+    return any(name in request.headers for name in FORWARDING_HEADERS)
 
 
 def build_user_headers(secret: str, principal: str, host: str, kafka_login: bool = False) -> list[tuple[bytes, bytes]]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 
+from redbroker.console.access import is_forwarded
 from redbroker.console.rendering import render_page
 from redbroker.security.addresses import find_foreign_host
 
@@ -33,6 +34,10 @@ PATH_CHARS_MAX = 1_000
 FOREIGN_HOST = (
     "{} can be the name of another web site, so the console has no pages for it without a login."
     " fix: use an IP address or localhost instead. On the HTTP port of a worker, you can also log in.\n"
+)
+ANONYMOUS_THROUGH_PROXY = (
+    "This request comes through a reverse proxy, so the console has no pages for it without a login. fix: give the"
+    " worker http_users_file, and log in. If the proxy checks who may enter, set REDBROKER_HTTP_ALLOW_ANONYMOUS=true.\n"
 )
 FOREIGN_SENDER = (
     "This request does not come from a page of the console; fix: open the page here, and try again. A script must send"
@@ -65,6 +70,9 @@ class Entrance:
         # logged in may use any name, because a browser does not send their password to that site.
         if rejected_host and not user.name:
             return PlainTextResponse(FOREIGN_HOST.format(rejected_host), 403)
+        # A proxy on this machine makes each request look local.
+        if is_forwarded(request) and not user.name and not self._access.allows_remote_anonymous:
+            return PlainTextResponse(ANONYMOUS_THROUGH_PROXY, 403)
         request.state.user = user
         if len(request.scope["path"]) > PATH_CHARS_MAX:
             return render_page(request, "error.html", 414, sentence="The address of this page is too long.", code="")

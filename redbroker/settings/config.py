@@ -268,7 +268,7 @@ class Settings(ClusterRules, InnerLimits):
     http_allow_anonymous: bool = field(
         False,
         description="Serve /metrics without a login, although other machines can connect. It contains the names of"
-        " topics and groups.",
+        " topics and groups. It also lets a reverse proxy reach a console that has no login.",
     )
     console: Literal["off", "read", "write"] | None = field(
         None,

@@ -51,7 +51,7 @@ def test_all_links_and_redirects_lead_through_the_proxy(valkey: Server) -> None:
         assert len(links) > 10
         assert all(link.startswith("/a/") for link in links), path
 
-    with running_console(valkey.url) as site:
+    with running_console(valkey.url, http_allow_anonymous=True) as site:
         site.run(lambda connection: connection.engine.topics.create("orders", 1))
         for path in ("/", "/topics", "/topics/orders", "/topics/orders/change", "/groups", "/queues", "/dead-letters"):
             check(site, path)

@@ -188,9 +188,22 @@ async def test_a_certificate_changes_only_if_a_listener_accepts_it(
 
 @pytest.mark.parametrize("own_port", ["", "dev"])
 async def test_without_logins_a_user_can_do_what_each_client_can(valkey: Valkey, own_port: str) -> None:
-    async with worker(valkey, own_port=own_port, listeners=[LOCAL]) as (server, url):
+    async with worker(valkey, own_port=own_port, listeners=[LOCAL], http_allow_anonymous=True) as (server, url):
         assert await attempts(server, url, headers={"X-Forwarded-For": "192.0.2.1"}) == set()
         assert await attempts(server, url) == {"users", "quotas"}
+
+
+@pytest.mark.parametrize("own_port", ["", "console"])
+@pytest.mark.parametrize("is_allowed", [False, True])
+async def test_a_reverse_proxy_needs_a_login_or_the_setting(valkey: Valkey, own_port: str, is_allowed: bool) -> None:
+    async with (
+        worker(valkey, own_port=own_port, listeners=[LOCAL], http_allow_anonymous=is_allowed) as (_, url),
+        httpx.AsyncClient(timeout=30) as client,
+    ):
+        assert (await client.get(f"{url}/topics")).status_code == 200
+        response = await client.get(f"{url}/topics", headers={"X-Forwarded-For": "192.0.2.1"})
+    assert response.status_code == (200 if is_allowed else 403)
+    assert ("REDBROKER_HTTP_ALLOW_ANONYMOUS=true" in response.text) is not is_allowed
 
 
 @pytest.mark.parametrize(("own_port", "checked"), [("console", None), ("dev", True)])
