@@ -86,7 +86,7 @@ async def test_retries_of_another_group_in_the_same_topic_stay(valkey: Server, m
 async def test_an_old_repair_stays_as_long_as_an_older_dead_letter(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the repair tells `dlq retry` that the record of a dead letter is handled."""
+    """Only the repair shows `dlq retry` that the record of a dead letter is handled."""
     in_a_year_ms = time.time_ns() // 1_000_000 + 365 * 86_400_000
     monkeypatch.setattr(finished_retries.FinishedRetries, "_compute_cutoff_ms", lambda _: in_a_year_ms)
     monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)
