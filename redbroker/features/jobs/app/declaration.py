@@ -15,6 +15,7 @@ from redbroker.features.jobs.app.signature import Signature
 from redbroker.features.jobs.app.worker import Target, declare_target
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited, check_level
 from redbroker.features.jobs.rules.records import Priority
+from redbroker.features.jobs.storage.option_rules import check_unscheduled
 
 if TYPE_CHECKING:
     from redbroker.features.jobs.app.options import QueueOptions
@@ -119,7 +120,7 @@ class FunctionDeclaration:
         expires: Duration | Inherited | None = INHERITED,
         every: Duration | None = None,
         tz: str = DEFAULT_ZONE,
-        skip_if_busy: bool = True,
+        skip_if_busy: bool | None = None,
         own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
@@ -143,7 +144,7 @@ class FunctionDeclaration:
         expires: Duration | Inherited | None = INHERITED,
         every: Duration | None = None,
         tz: str = DEFAULT_ZONE,
-        skip_if_busy: bool = True,
+        skip_if_busy: bool | None = None,
         own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
@@ -173,7 +174,7 @@ class FunctionDeclaration:
         expires      the default for its jobs: drop one that has not started within this duration after it is due
         every, tz    send a job without arguments again and again, as `Queue.every` does. These jobs have no
                      status and no result: `result` applies only to those that you send
-        skip_if_busy  with `every`: send no job while the previous one is unfinished. False sends one each time
+        skip_if_busy  with `every`: unless it is False, no job is sent while the previous one is unfinished
         own_process  run a synchronous function in child processes, which a cancellation kills
         on_failure   is called as `on_failure(job, arguments, error)` when a job has failed for good, with a dict of
                      the arguments that were sent. Default: as for the queue
@@ -196,6 +197,8 @@ class FunctionDeclaration:
         """
         queue = self._queue
         queue.options.get_priority_topic(priority)  # raises if the queue does not have this priority
+        if every is None:
+            check_unscheduled(tz, skip_if_busy)
         limit = parse_limit(rate, max_running, max_running_per_key)
         level = check_level(
             timeout_s=timeout_s, soft_timeout_s=soft_timeout_s, own_process=own_process, result=result, expires=expires
@@ -242,7 +245,7 @@ class FunctionDeclaration:
                     tz=tz,
                     priority=priority,
                     expires=expires,
-                    skip_if_busy=skip_if_busy,
+                    skip_if_busy=skip_if_busy is not False,
                 )
             declared: JobFunction[..., Any, Any] = JobFunction(queue, function, function_name, signature, options)
             queue._job_functions.append(declared)

@@ -67,6 +67,7 @@ from redbroker.features.jobs.storage.option_rules import (
     check_schedule_name,
     check_skipping_name,
     check_unique,
+    check_unscheduled,
 )
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.jobs.storage.repeated import call_with_retries
@@ -296,7 +297,7 @@ class Queue[V = bytes]:
         result: bool | Duration | Inherited = INHERITED,
         every: Duration | None = None,
         tz: str = "UTC",
-        skip_if_busy: bool = True,
+        skip_if_busy: bool | None = None,
         timeout_s: Duration | Inherited | None = INHERITED,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
     ) -> SentJob:
@@ -316,7 +317,7 @@ class Queue[V = bytes]:
         result        store the state of the job and what it returns, for `SentJob` and `app.job(id)`. They are kept
                       for an hour after its end, or for a duration such as "1d"
         every, tz     store a schedule that sends the job again and again, as `Queue.every` does. `unique` is its name
-        skip_if_busy  with `every`: send no job while the previous one is unfinished. False sends one each time
+        skip_if_busy  with `every`: unless it is False, no job is sent while the previous one is unfinished
         timeout_s, soft_timeout_s  the time limits of each attempt at this job: see `Queue.worker`
 
         An `INHERITED` option is that of the job's function, or else of the queue. None or False switches it off.
@@ -344,6 +345,8 @@ class Queue[V = bytes]:
             expires = self.options.defaults.expires
         if result is INHERITED:
             result = self.options.defaults.result if every is None else False  # a schedule has none
+        if every is None:
+            check_unscheduled(tz, skip_if_busy)
         self.sender.note_thread_send()
         has_limits = timeout_s is not INHERITED or soft_timeout_s is not INHERITED
         has_times = delay is not None or at is not None or expires is not None or every is not None
@@ -397,6 +400,7 @@ class Queue[V = bytes]:
             if unique_until != "end":
                 raise ValueError("A schedule cannot have unique_until. Fix: remove it.")
             check_schedule_name(unique)
+            skip_if_busy = skip_if_busy is not False
             if skip_if_busy:
                 check_skipping_name(unique)
             check_timetable(every, tz)

@@ -30,7 +30,7 @@ def check_not_template(unique: str | None, value: object) -> None:
 
     All jobs would have the same key, and all but one be dropped. Braces that come from an argument are no such slip.
     """
-    if not (unique and "{" in unique and isinstance(value, bytes)):
+    if not (unique and TEMPLATE_FIELD.search(unique) and isinstance(value, bytes)):
         return
     try:
         arguments = from_json(value)["arguments"].keys()
@@ -50,6 +50,14 @@ def check_unique_until(unique_until: object, unique: str | None) -> None:
         raise ValueError(f'unique_until = {unique_until!r} is wrong. Fix: write "start" or "end".')
     if unique_until == "start" and unique is None:
         raise ValueError("unique_until needs a key. Fix: add one, as in unique='index:42'.")
+
+
+def check_unscheduled(tz: str, skip_if_busy: bool | None) -> None:
+    """Raise ValueError if a job without `every` has an option that only a schedule would obey."""
+    if skip_if_busy:
+        raise ValueError("skip_if_busy needs every=. Fix: remove it. To skip a job that you send, use unique=.")
+    if tz != "UTC":
+        raise ValueError("tz needs every=. Fix: remove it.")
 
 
 def check_skipping_name(schedule_name: str) -> None:

@@ -133,6 +133,18 @@ async def test_a_job_of_another_function_does_not_keep_a_schedule_busy() -> None
     assert starts == [1, 3, 5]
 
 
+@pytest.mark.parametrize("option", [{"skip_if_busy": True}, {"tz": "Europe/Berlin"}])
+async def test_an_option_of_schedules_needs_every(option: Any) -> None:
+    app = RedBroker()
+    queue = app.queue("mail")
+    with pytest.raises(ValueError, match="needs every="):
+        queue.function(**option)
+    async with app.test():
+        with pytest.raises(ValueError, match="needs every="):
+            await queue.send(b"", **option)
+        await queue.send(b"", skip_if_busy=False, tz="UTC")  # they promise nothing
+
+
 def test_a_name_that_is_too_long_for_a_unique_key_is_refused() -> None:
     with pytest.raises(ValueError, match="shorter"):
         RedBroker().queue("mail").every("1m", b"", unique="ä" * 501)
