@@ -44,6 +44,9 @@ class Part:
     async def begin(self, wait_for: WaitForStorage) -> None:
         """Store what the declarations say about the work. A process that only sends leaves this out."""
 
+    async def after_hooks(self) -> None:
+        """Check what needs both the storage and the `around_process` hooks. It is called only if hooks have run."""
+
     def check_types(self) -> None:
         """Check the types of the topics that the runners read: see `TypedTopic.check_types`."""
 

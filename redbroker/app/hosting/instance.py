@@ -210,6 +210,7 @@ class Instance:
                 is_prepared = True
             if is_prepared:
                 await self._run_hooks(stack)
+                await self._check_after_hooks()
                 self.on_work()
                 self._start_work(stack)
             else:
@@ -517,6 +518,12 @@ class Instance:
             self._sender.calls.mark_started()  # synchronous hooks can send
             await stack.enter_async_context(self._declared.hooks.around_process())
 
+    async def _check_after_hooks(self) -> None:
+        """Call `after_hooks` of each part, if hooks have run. The storage is prepared."""
+        if self._declared.hooks.process and not self.only_sends:
+            for part in self._parts:
+                await wait_for_storage(self.connection.settings, part.after_hooks)
+
     def _start_work(self, stack: contextlib.AsyncExitStack) -> None:
         """Start the runners, unless the instance only sends, and log what it works on. `stack` stops them."""
         if not self.only_sends:
@@ -587,6 +594,7 @@ class Instance:
             if late_start.health() is not None:
                 late_start.is_released.set()
             await late_start.wait()
+            await self._check_after_hooks()
             await self.stop_runners()  # the outbox's relay, which has run alone meanwhile
             self._start_work(stack)
             late_start.is_released.set()

@@ -9,6 +9,7 @@ from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.engine.interface import require_redis
 from redbroker.engine.storage_url import is_kafka
 from redbroker.features.streams.app.names import refuse_shared_name
+from redbroker.features.streams.app.regrouping import check_groupings
 from redbroker.features.streams.app.runner import StreamRunner
 from redbroker.features.streams.app.topics import create_joined_topics, prepare
 from redbroker.features.streams.declare.topology import Topology, find_plan
@@ -50,7 +51,12 @@ class StreamsPart(Part):
         application_id = self._declared.application_id
         if not only_sends:
             await refuse_shared_name(engine, application_id, self._topology)
-        await prepare(engine, application_id, self._topology, only_sends=only_sends)
+        awaits_hooks = bool(self._declared.hooks.process)
+        await prepare(engine, application_id, self._topology, only_sends=only_sends, awaits_hooks=awaits_hooks)
+
+    async def after_hooks(self) -> None:
+        """Check the groupings, whose functions may use what a hook has loaded."""
+        await check_groupings(require_redis(self._instance.connection.engine), find_plan(self._topology))
 
     def list_runner_factories(self) -> list[Callable[[], Runner]]:
         """Return the function that creates the runner of all streams."""

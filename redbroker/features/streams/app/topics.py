@@ -53,7 +53,9 @@ async def create_joined_topics(engine: Engine, topology: Topology, declared: Map
                 await engine.topics.ensure(name, partition_count, declared[name].configs)
 
 
-async def prepare(engine: Engine, application_id: str, topology: Topology, *, only_sends: bool = False) -> Plan:
+async def prepare(
+    engine: Engine, application_id: str, topology: Topology, *, only_sends: bool = False, awaits_hooks: bool = False
+) -> Plan:
     """Make the plan that continues the stored state, store its description, and create its topics. Return the plan.
 
     It has the names that subtopologies, stores and internal topics have in Redis, and `topology` remembers it. Raises
@@ -62,6 +64,8 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     A process that `only_sends` runs no streams, so it replaces no stored description: it only gets the names for its
     queries, and creates the topics that the application has named. It does store the first description, so that other
     processes can query the application before its streams have started.
+
+    With `awaits_hooks`, the functions of the streams may lack their data, so the caller must `check_groupings` later.
     """
     partition_counts: dict[str, int] = {}
     warnings: list[Finding] = []
@@ -81,7 +85,7 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
         for topic, needs_stop in plan.must_be_empty.items():
             await check_topic_is_drained(engine, previous, topic, needs_stop)
         await check_samples(engine, plan, previous, plan.stored)
-        if stored is not None and not only_sends:
+        if stored is not None and not (only_sends or awaits_hooks):
             await check_groupings(engine, plan)
         keep_plan(topology, plan)
         return plan.stored.stored()  # the description, encoded as bytes

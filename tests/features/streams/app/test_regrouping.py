@@ -1,6 +1,6 @@
 """A version that gives records or rows other keys is refused until the reset. One that is only refactored starts."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any
 
@@ -89,6 +89,27 @@ async def test_only_for_a_stream_may_an_unchanged_function_give_other_keys(shape
         else:
             with pytest.raises(KafkaError, match="gives a stored row another key"):
                 await run.deploy(versions[1])
+
+
+async def test_a_function_may_use_what_a_hook_loads() -> None:
+    def declare(region_of_rome: str) -> RedBroker:
+        regions: dict[str, str] = {}
+        app = count_trips("table", lambda trip: regions.get(trip["from"], "unknown"))
+
+        @app.around_process
+        def load_regions() -> Iterator[None]:
+            regions["Rome"] = region_of_rome
+            yield
+
+        return app
+
+    run = Deployments()
+    async with run:
+        await run.deploy(declare("south"))
+        await run.run_round(TRIPS)
+        await run.deploy(declare("south"))
+        with pytest.raises(KafkaError, match="gives a stored row another key"):
+            await run.deploy(declare("middle"))
 
 
 def filter_rows(app: RedBroker, field: str) -> None:
