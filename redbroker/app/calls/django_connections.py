@@ -139,6 +139,11 @@ def mark_failed_transactions() -> None:
             connection.set_rollback(True)
 
 
+def is_in_test_case(connection: Any) -> bool:
+    """Return whether a connection is in the transaction of a `TestCase`, which never commits."""
+    return any(getattr(block, "_from_testcase", False) for block in getattr(connection, "atomic_blocks", ()))
+
+
 def _close_all() -> None:
     """Close the idle connections of this thread."""
     for connection in _list_idle_connections():

@@ -16,6 +16,7 @@ from typing import Any
 from redbroker.app.calls.django_connections import call_with_connections
 from redbroker.app.calls.error_context import note_failure_context
 from redbroker.app.calls.threads import Threads
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.base.callables import (
     caches_unstarted_work,
     check_callable,
@@ -107,7 +108,10 @@ class Hooks:
 async def enter_hooks(hooks: Sequence[Hook], context: Any) -> AsyncIterator[None]:
     """Run hooks, async or not, around the block in the event loop. They see its error, but cannot suppress it."""
     if not hooks:
-        yield
+        try:
+            yield
+        finally:
+            _end_function()
         return
     failure = None
     async with contextlib.AsyncExitStack() as stack:
@@ -130,7 +134,10 @@ async def enter_hooks(hooks: Sequence[Hook], context: Any) -> AsyncIterator[None
 def enter_sync_hooks(hooks: Sequence[Hook], *arguments: Any) -> Iterator[None]:
     """Run synchronous hooks around the block, in this thread. They see its error, but cannot suppress it."""
     if not hooks:
-        yield
+        try:
+            yield
+        finally:
+            _end_function()
         return
     failure = None
     with hooks[0](*arguments):
@@ -143,3 +150,10 @@ def enter_sync_hooks(hooks: Sequence[Hook], *arguments: Any) -> Iterator[None]:
             raise
     if failure is not None:  # the first hook has swallowed the error
         raise failure
+
+
+def _end_function() -> None:
+    """Note that all further sends of the current call come from its hooks."""
+    call = CURRENT_CALL.get()
+    if call is not None:
+        call.end_on_send()

@@ -170,7 +170,7 @@ class HandlerCall:
         self.counts = counts
         self.context = context  # the `Context`, `BatchContext` or `Job`, if the function gets one
         self.outbox_sends: OutboxSends | None = None  # with `inbox=`
-        self.on_send: Callable[[], None] | None = None  # after `Inbox.is_new`, it warns
+        self.on_send: Callable[[], None] | None = None  # reports a send after the commit of `Inbox.is_new`
         self.limit: TimeLimit | None = None  # enforces the handler's `timeout_s`
         self.count_sends: Callable[[int], None] = _ignore  # as in `TimeLimit`
         self.has_ended = False  # unlike `has_returned`, only after `finish`
@@ -194,15 +194,21 @@ class HandlerCall:
         """Whether its sends are stored together or not at all: with `exactly_once` or `inbox=`."""
         return self.results is not None or self.outbox_sends is not None
 
+    def end_on_send(self) -> None:
+        """Call `on_send` only for the sends made so far. Those of hooks are safe: they also run for a repeat."""
+        if self.on_send is not None and self._unawaited_sends:
+            self.on_send()
+        self.on_send = None
+
     def has_open_sends(self) -> bool:
         """Return whether `finish` has a send to run, or to wait for. Work in a thread pool may begin one any time."""
         return bool(self._unawaited_sends or self._running_count or self.has_pool_work)
 
     def add[T](self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]], name: str) -> Coroutine[Any, Any, T]:
         """Return a coroutine that sends. If the handler does not await it, `finish` does. `name` is its method."""
-        if self.on_send is not None:  # set by `Inbox.is_new`, to warn of a send outside of its transaction
-            self.on_send()
         if self._has_returned:  # a task that outlives the handler sends on its own
+            if self.on_send is not None:
+                self.on_send()
             if IS_POOL_WORK.get() and self.has_transaction and not self.has_failed:
                 send = functools.partial(_send_after_transaction, send)
             return PendingCall(calls.pending, name, calls.run_async(send))
@@ -217,6 +223,8 @@ class HandlerCall:
         # In another event loop, such as that of `asyncio.run` in a thread: call this method again in the app's.
         if calls.claimed_loop not in (None, asyncio.get_running_loop()):
             return await calls.run_async(functools.partial(self._run_send, key, calls, send))
+        if self.on_send is not None:  # only now, because a send without `await` begins later than its call
+            self.on_send()
         is_counted = not self._has_returned
         if is_counted:
             self._running_count += 1

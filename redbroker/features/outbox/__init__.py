@@ -4,7 +4,7 @@
 
 outbox.py, inbox.py                   `app.outbox(…)`, and `app.inbox(…)` with `is_new`; tables.py has their tables
 handler_transaction.py                runs a handler with `inbox=`; transaction_sends.py stores what it sends
-other_writes.py, lost_events.py       slips: a write beside such a handler, and an event after the commit
+other_writes.py, lost_events.py       slips: a write beside such a handler, and an event or send after the commit
 lock.py, ownership.py, handover.py    which relay may send which rows
 wakeups.py, listener.py, pace.py      when the relay reads
 database.py, dialects.py              SQL. connection.py, connector.py and open_transaction.py say what it needs

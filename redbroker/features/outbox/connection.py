@@ -93,5 +93,9 @@ class SqlConnection(ABC):
         """Call `check` before each statement of the library: in the block, and possibly also after it."""
 
     @abstractmethod
+    def call_at_commit(self, callback: Callable[[], None]) -> None:
+        """Call `callback` if the open transaction commits. It may replace an earlier one."""
+
+    @abstractmethod
     def is_transaction_intact(self) -> bool:
         """Return whether the library still counts on the transaction that it has begun. This sends nothing."""

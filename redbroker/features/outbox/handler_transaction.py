@@ -187,6 +187,7 @@ class TransactionalHandler:
         context._db = db
         try:
             yield call
+            sends.confirm_success()
         except BaseException:
             call.has_failed = True
             raise

@@ -21,6 +21,7 @@ from redbroker.features.outbox.database_probe import add_database
 from redbroker.features.outbox.dialects import execute_insert
 from redbroker.features.outbox.handler_transaction import TransactionalHandler
 from redbroker.features.outbox.libraries import create_database
+from redbroker.features.outbox.lost_events import report_late_send
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.features.outbox.transaction_sends import check_outbox
 from redbroker.wire.schema_ids import read_id_prefix
@@ -77,8 +78,8 @@ class Inbox:
         is committed as handled, and its retry is skipped. For later records of its key in that call, this returns False
         and records nothing: they run again after it.
 
-        Send with `outbox.add` in the same transaction. Other sends can be lost, because a repeated event does not make
-        them again: a warning is logged. The option `inbox` of `subscribe` has no such risk.
+        Send with `outbox.add` in the same transaction. A send after its commit can be lost, because a repeated event
+        is skipped. So it fails `app.test()`, and is on the list of problems.
 
         Raises TypeError if an argument has the wrong type, and ValueError if `db` belongs to another database. Raises
         RuntimeError if it is not in a transaction, or if the handler has `to` or `exactly_once`.
@@ -91,7 +92,6 @@ class Inbox:
             result = self._database.call_in_transaction(db, lambda _: False)
         else:
             result = self._record_event(db, of, is_shared=False)
-        self._warn_of_lost_sends(of)
         return result if isinstance(result, bool) else PendingResult(result)
 
     def _check_subscription(self, app: Any, to: str | None) -> None:
@@ -147,6 +147,8 @@ class Inbox:
                 is_new = {row_id, *reserved_ids} <= {inserted_id for (inserted_id,) in rows}
             if not is_new:
                 self._count_skip(event, call, calls_is_new=not is_shared)
+            elif call is not None and not is_shared:
+                connection.call_at_commit(functools.partial(self._watch_sends, call, event))
             return is_new
 
         return self._database.call_in_transaction(db, insert)
@@ -201,14 +203,12 @@ class Inbox:
             options = subscription.options
             sends_after_commit = options["to"] is not None or options["exactly_once"]
             if sends_after_commit and (subscription.topic.name, subscription.group) == topic_and_group:
-                raise RuntimeError(_describe_lost_sends(event, "has to= or exactly_once="))
+                mistake, fix = _describe_late_sends(event)
+                raise RuntimeError(f"With to= or exactly_once=: {mistake}. Fix: {fix}")
 
-    def _warn_of_lost_sends(self, event: Context | BatchRecord | Job) -> None:
-        """Warn when the handler that calls `is_new` sends. An error would lose the record: its retry is skipped."""
-        call = CURRENT_CALL.get()
-        if call is not None:
-            message = _describe_lost_sends(event, "sends outside of that transaction")
-            call.on_send = functools.partial(self._log_once, logging.WARNING, message)
+    def _watch_sends(self, call: HandlerCall, event: Context | BatchRecord | Job) -> None:
+        """From now on, report each send of a call, because it has committed the row of its event."""
+        call.on_send = lambda: report_late_send(self._declared.sender, *_describe_late_sends(event))
 
     def _log_once(self, level: int, message: str) -> None:
         if message not in self._logged_messages:
@@ -282,16 +282,16 @@ def _describe_reader(event: Context | BatchRecord | Job) -> str:
     return f"Group {_get_group(event)!r} of {event._topic}"
 
 
-def _describe_lost_sends(event: Context | BatchRecord | Job, mistake: str) -> str:
-    """Return the message for a handler that calls `is_new`, and does not send in that transaction."""
-    message = (
-        f"{_describe_reader(event)} uses inbox.is_new, and {mistake}. If it stops or fails after the commit, the inbox"
-        " skips the repeated event, and what it sends or returns is lost. Fix: instead, send with outbox.add in the"
-        " transaction"
+def _describe_late_sends(event: Context | BatchRecord | Job) -> tuple[str, str]:
+    """Return the mistake and the fix for a handler that sends after the commit of `is_new`."""
+    mistake = (
+        f"{_describe_reader(event)} sends after the commit of inbox.is_new. If it stops or fails in between, the inbox"
+        " skips the repeated event, and what it sends is lost"
     )
+    fix = "Send with outbox.add in that transaction, or wait for the send before the commit."
     if isinstance(event, Context):
-        message += ", or replace is_new with subscribe(inbox=inbox)"
-    return f"{message}."
+        fix += " Or replace is_new with subscribe(inbox=inbox)."
+    return mistake, fix
 
 
 def _describe_doubtful_skip(event: Context | BatchRecord | Job, *, calls_is_new: bool) -> str | None:

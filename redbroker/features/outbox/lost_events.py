@@ -1,10 +1,10 @@
-"""Reports an event that was added too late for the commit. `with_sqlalchemy/uncommitted.py` finds such events."""
+"""Reports an event that comes too late for the commit: by `outbox.add`, or by a send after that of `inbox.is_new`."""
 
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from redbroker.base.troubles import SKIPPED_S, Line, Owner, TroubleKey
+from redbroker.base.troubles import LASTING_S, SKIPPED_S, Line, Owner, TroubleKey
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -32,6 +32,14 @@ def report_lost_event(sender: Sender, topic: str) -> RuntimeError:
     key = TroubleKey(Owner(is_outbox=True), "not committed", topic)
     line = Line(log, logging.ERROR, "%s", message)
     sender.troubles.note(key, "skipped", line, reason=reason, remedy=REMEDY, ends_in_s=SKIPPED_S)
-    if sender.instance is not None and sender.instance.failures is not None:
-        sender.instance.failures.slips.append(error)
+    sender._fail_test(error)
     return error
+
+
+def report_late_send(sender: Sender, mistake: str, fix: str) -> None:
+    """Report a send after the commit of `inbox.is_new`, as for a lost event. To raise would lose its record."""
+    key = TroubleKey(Owner(), "send after is_new", mistake)
+    error = RuntimeError(f"{mistake}. Fix: {fix}")
+    line = Line(log, logging.ERROR, "%s", error)
+    sender.troubles.note(key, "failing", line, reason=mistake, remedy=fix, waited_s=LASTING_S, ends_in_s=SKIPPED_S)
+    sender._fail_test(error)

@@ -6,7 +6,7 @@ is left alone: it leads to another database, or is meant to have transactions of
 
 import re
 
-from redbroker.app.sending.handler_call import CURRENT_CALL
+from redbroker.app.sending.handler_call import CURRENT_CALL, IS_POOL_WORK
 from redbroker.features.outbox.transaction_sends import TransactionSends
 
 WRITE = re.compile(
@@ -26,10 +26,19 @@ def is_write(sql: object) -> bool:
 def find_handler_connection() -> object | None:
     """Return the library's connection of the handler with `inbox=` to which the running code belongs, or None.
 
-    Tasks and pool work that outlive a call still belong to it if it has failed, because the next attempt repeats them.
+    Pool work that outlives a failed call still belongs to it, because the next attempt repeats it. A task that outlives
+    its call does not: it may serve all later ones.
     """
     call = CURRENT_CALL.get()
     if call is None or not isinstance(call.outbox_sends, TransactionSends):
         return None
-    has_succeeded = call.has_ended and not call.has_failed
-    return None if has_succeeded else call.outbox_sends.connection.unwrapped
+    if call.has_ended and not (call.has_failed and IS_POOL_WORK.get()):
+        return None
+    return call.outbox_sends.connection.unwrapped
+
+
+def refuse_write(message: str) -> None:
+    """Raise RuntimeError for a write beside the handler of `find_handler_connection`, unless it has just succeeded."""
+    call = CURRENT_CALL.get()
+    assert call is not None and isinstance(call.outbox_sends, TransactionSends)
+    call.outbox_sends.refuse_write(RuntimeError(message))

@@ -65,7 +65,9 @@ class TransactionSends:
         self._thread_id = threading.get_ident()
         self._closed_because: str | None = None
         self._deferred_events: list[Event] = []
-        self._closing_lock = threading.Lock()  # no event is deferred after they are inserted
+        self._refusal: Exception | None = None
+        self._has_succeeded = False
+        self._closing_lock = threading.Lock()  # no event is deferred, and no write refused, after the handler's end
 
     @property
     def has_deferred_events(self) -> bool:
@@ -140,6 +142,20 @@ class TransactionSends:
             self.close()
         for event in self._deferred_events:
             self._declared.outbox._store(self._db, event)
+
+    def refuse_write(self, error: Exception) -> None:
+        """Raise the error for a write beside the transaction, unless the handler has succeeded meanwhile."""
+        with self._closing_lock:
+            if not self._has_succeeded:
+                self._refusal = error
+                raise error
+
+    def confirm_success(self) -> None:
+        """Raise the error of `refuse_write` if it has not reached the handler, or was caught: that write is lost."""
+        with self._closing_lock:
+            if self._refusal is not None:
+                raise self._refusal
+            self._has_succeeded = True
 
     def close(self, reason: str = HAS_ENDED) -> None:
         """Make later sends raise RuntimeError with this reason."""

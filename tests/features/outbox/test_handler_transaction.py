@@ -7,7 +7,7 @@ import random
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from redbroker import Avro, Context, RedBroker, Retry
+from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import column, django_database
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -595,28 +596,89 @@ async def test_is_new_refuses_results_that_can_be_lost(engine: sa.Engine, option
 
 
 @sqlite
-@pytest.mark.parametrize("way", ["send", "job", "outbox"])
-async def test_is_new_warns_once_of_sends_that_can_be_lost(
-    engine: sa.Engine, way: str, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("way", ["send", "job", "not awaited"])
+async def test_a_send_after_the_commit_of_is_new_arrives_but_fails_the_test(engine: sa.Engine, way: str) -> None:
     app = RedBroker()
-    outbox = app.outbox(engine)
     inbox = app.inbox(engine)
-    invoices = app.topic("invoices")
-    mails = app.queue("mails")
+    target: Any = app.queue("invoices") if way == "job" else app.topic("invoices")
 
     @app.topic("orders").subscribe(group="billing")
     async def bill(order: bytes, ctx: Context) -> None:
         with engine.begin() as db:
-            inbox.is_new(db, ctx)
-            outbox.add(db, invoices, order)
-        if way in ("send", "job"):
-            await (invoices if way == "send" else mails).send(order)
+            if inbox.is_new(db, ctx) and way == "not awaited":
+                target.send(order)
+        if way != "not awaited":
+            await target.send(order)
+
+    with pytest.raises(RuntimeError, match="'billing' of orders sends after the commit"):
+        async with app.test() as t:
+            await t.send("orders", b"1")
+            invoices = await t.records("invoices")
+            troubles = app._declared.sender.troubles.list_lasting()
+    assert len(invoices) == len(troubles) == 1
+
+
+@sqlite
+@pytest.mark.parametrize("way", ["outbox", "before the commit", "after a rollback", "for a repeat", "hook"])
+async def test_a_send_that_is_new_cannot_lose_is_no_slip(engine: sa.Engine, way: str) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+    inbox = app.inbox(engine)
+    invoices = app.topic("invoices")
+
+    @app.topic("orders").subscribe(group="billing")
+    async def bill(order: bytes, ctx: Context) -> None:
+        with engine.connect() as db:
+            is_new = inbox.is_new(db, ctx)
+            if way == "outbox":
+                outbox.add(db, invoices, order)
+            if way == "before the commit":
+                await invoices.send(order)
+            if way != "after a rollback":
+                db.commit()
+        if way == "after a rollback" or (way == "for a repeat" and not is_new):
+            await invoices.send(order)
+
+    @app.around_handler
+    async def send_afterwards() -> AsyncIterator[None]:
+        yield
+        if way == "hook":
+            await invoices.send(b"")
 
     async with app.test() as t:
-        await t.send("orders", b"1")
-        await t.send("orders", b"2")
-    assert caplog.text.count("subscribe(inbox=inbox)") == (way != "outbox")
+        for _ in range(2):
+            await t.send("orders", b"1", headers={"outbox-id": "orders/1"})
+        assert await t.records("invoices")
+
+
+@pytest.mark.slow
+@sqlite
+def test_with_django_a_send_after_the_commit_of_is_new_fails_the_test(url: sa.URL, engine: sa.Engine) -> None:
+    program = """
+        from django.db import transaction
+        from redbroker import Context
+
+        logging.disable()
+        app = RedBroker()
+        inbox = app.inbox("default")
+        invoices = app.topic("invoices")
+
+        @app.topic("orders").subscribe(group="billing")
+        def bill(order: bytes, ctx: Context):
+            with transaction.atomic():
+                inbox.is_new(connection, ctx)
+                invoices.blocking.send(order)
+            if order == b"late":
+                invoices.blocking.send(order)
+
+        for order in (b"early", b"late"):
+            try:
+                with app.test() as t:
+                    t.send("orders", order)
+            except RuntimeError as error:
+                print(order.decode(), "after the commit" in str(error))
+    """
+    assert run_django(url, program).split() == ["late", "True"]
 
 
 @pytest.mark.parametrize("driver", ["pysqlite", "aiosqlite"])

@@ -45,8 +45,8 @@ async def test_retries_and_dead_letters_are_the_same_event(engine: sa.Engine, th
 
     @orders.subscribe(group="single", retry=Retry(attempts=2), dlq="dead")
     async def fail_after_commit(value: bytes, ctx: Context) -> None:
-        ask("single", ctx)
         await ctx.send("copies", b"%d" % ctx.attempt, headers=[each for each in ctx.headers if each[0] == "outbox-id"])
+        ask("single", ctx)
         raise ValueError
 
     @orders.subscribe(group="batch", batch=5)
@@ -114,14 +114,14 @@ async def test_an_event_with_the_headers_of_another_is_new(engine: sa.Engine, wa
 
     async def handle(value: str, ctx: Context) -> None:
         with engine.begin() as db:
-            if not inbox.is_new(db, ctx):
-                return
-        new.append(f"{ctx.record.topic} {value}")
-        if len(new) == 1:
-            for topic, each in ((orders, "shipped"), (items, "paid"), (items, "cup")):
-                await topic.send(each, headers=ctx.headers)
-            with engine.begin() as db:
+            if not new:
+                new.append(f"{ctx.record.topic} {value}")
+                for topic, each in ((orders, "shipped"), (items, "paid"), (items, "cup")):
+                    await topic.send(each, headers=ctx.headers)
                 outbox.add(db, items, "cup", headers=ctx.headers)
+                assert inbox.is_new(db, ctx)
+            elif inbox.is_new(db, ctx):
+                new.append(f"{ctx.record.topic} {value}")
 
     async def handle_all(values: list[str], ctx: BatchContext) -> None:
         for each in ctx.records:

@@ -85,6 +85,36 @@ async def test_a_write_in_a_task_is_refused(database: Any, engine: sa.Engine, sq
     assert not column(engine, INVOICES)
 
 
+@pytest.mark.parametrize("driver", ["pysqlite"])
+async def test_an_unread_refusal_fails_the_handler(engine: sa.Engine) -> None:
+    def bill(order: bytes) -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(commit, engine, BILL)
+
+    assert is_refused_twice(await list_errors(engine, bill))
+
+
+@pytest.mark.parametrize("driver", ["aiosqlite"])
+async def test_a_task_that_outlives_a_failed_call_may_write(database: Any, engine: sa.Engine) -> None:
+    may_write = asyncio.Event()
+    writers: list[asyncio.Task[None]] = []
+
+    async def write_later() -> None:
+        await may_write.wait()
+        async with AsyncSession(database) as db, db.begin():
+            await db.execute(sa.text(BILL))
+
+    async def bill(order: bytes) -> None:
+        if not writers:  # one serves all calls
+            writers.append(asyncio.create_task(write_later()))
+            raise ConnectionError
+
+    await list_errors(database, bill)
+    may_write.set()
+    await writers[0]
+    assert column(engine, INVOICES) == [1]
+
+
 @pytest.mark.parametrize("fails", [False, True])
 async def test_pool_work_may_outlive_only_a_call_that_is_not_repeated(engine: sa.Engine, fails: bool) -> None:
     may_write = threading.Event()

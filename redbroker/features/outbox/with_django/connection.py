@@ -6,10 +6,11 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from redbroker.app.calls.django_connections import is_in_test_case
 from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.dialects import execute
 from redbroker.features.outbox.drivers import count_with_cursor, read_cursor
-from redbroker.features.outbox.other_writes import find_handler_connection, is_write
+from redbroker.features.outbox.other_writes import find_handler_connection, is_write, refuse_write
 from redbroker.features.outbox.own_transactions import run_between_begin_and_commit
 
 UNDOCUMENTED = ("needs_rollback", "execute_wrappers", "queries_logged", "wrap_database_errors")
@@ -102,6 +103,10 @@ class DjangoConnection(SqlConnection):
 
         return self._db.execute_wrapper(check_and_run)
 
+    def call_at_commit(self, callback: Callable[[], None]) -> None:
+        if self._db.in_atomic_block and not is_in_test_case(self._db):  # a test may count the callbacks
+            self._db.on_commit(callback)
+
     def is_transaction_intact(self) -> bool:
         return not getattr(self._db, "closed_in_transaction", False)
 
@@ -120,5 +125,5 @@ def _refuse_write_beside_handler(run: Callable[..., Any], sql: str, arguments: A
     db = context["connection"]
     handler_db = find_handler_connection()
     if handler_db is not db and getattr(handler_db, "alias", None) == db.alias and is_write(sql):
-        raise RuntimeError(BESIDE_HANDLER)
+        refuse_write(BESIDE_HANDLER)
     return run(sql, arguments, many, context)

@@ -16,7 +16,7 @@ from redbroker.features.outbox.with_sqlalchemy.internals import (
     can_raise_as_own_error,
     raise_as_own_error,
 )
-from redbroker.features.outbox.with_sqlalchemy.writes import check_statement
+from redbroker.features.outbox.with_sqlalchemy.writes import check_statement, track_writes
 
 KNOWN_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pg8000")
 """The drivers for PostgreSQL with which `count_rows` works."""
@@ -107,6 +107,9 @@ class SqlalchemyConnection(SqlConnection):
         """Call `check` before each statement from now on, until the `Connection` is closed."""
         call_around_statements(self._db, check)
         return contextlib.nullcontext()
+
+    def call_at_commit(self, callback: Callable[[], None]) -> None:
+        track_writes(self._db).at_commit = callback
 
     def is_transaction_intact(self) -> bool:
         return self._db.in_transaction() and not self._db.invalidated

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
@@ -102,6 +103,7 @@ class EngineDatabase(Database):
     ) -> str | Awaitable[str]:
         """Call `insert` in the transaction `db`, and watch whether a commit follows."""
         is_scoped = hasattr(db, "session_factory")
+        handled_error = sys.exception()  # an async session inserts in a greenlet, which has none
         db = unwrap_session(db)
 
         def insert_and_watch(connection: SqlalchemyConnection) -> str:
@@ -110,7 +112,9 @@ class EngineDatabase(Database):
             event_id = insert(connection)
             writes.has_changes = had_changes
             writes.event_topic = topic
-            watch_events(db, connection.unwrapped, writes, report_loss, is_scoped=is_scoped)
+            watch_events(
+                db, connection.unwrapped, writes, report_loss, is_scoped=is_scoped, handled_error=handled_error
+            )
             return event_id
 
         return self.call_in_transaction(db, insert_and_watch)

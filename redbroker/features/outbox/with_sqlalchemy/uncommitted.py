@@ -1,7 +1,7 @@
 """Raises if a session or connection is closed with nothing but events in its transaction: they missed the commit.
 
-A commit, a rollback and an exception are decisions of the application. So is a `close` that discards other changes
-along with the events.
+A commit, a rollback and an exception after the events are decisions of the application. So is a `close` that discards
+other changes along with the events.
 
 Some exceptions cannot be seen: a framework closes a scoped session after it has handled them, and Python frees a
 forgotten session at any time. There, the events count as lost only if the session has committed before.
@@ -41,6 +41,12 @@ class Watch:
     process_id: int
     follows_commit: bool
     is_scoped: bool
+    handled_error: BaseException | None  # the first event was added in its `except` block
+
+    def sees_failure(self) -> bool:
+        """Return whether the running code handles an exception that was raised after the first event."""
+        error = sys.exception()
+        return error is not None and error is not self.handled_error
 
     def find_lost_topic(self) -> str | None:
         """Return the topic of an event that is lost by mistake if the transaction is dropped now, or None."""
@@ -62,7 +68,15 @@ def listen_to_sessions() -> None:
         _wrap_close(owner_class)
 
 
-def watch_events(db: Any, connection: Connection, writes: Writes, report: ReportLoss, *, is_scoped: bool) -> None:
+def watch_events(
+    db: Any,
+    connection: Connection,
+    writes: Writes,
+    report: ReportLoss,
+    *,
+    is_scoped: bool,
+    handled_error: BaseException | None,
+) -> None:
     """Watch the end of the transaction in which `db` has stored an event. `db` may be async, but not scoped."""
     owner = _get_owner(db)
     if owner is None or (isinstance(owner, Session) and _is_bound_to(owner, connection)):
@@ -79,6 +93,7 @@ def watch_events(db: Any, connection: Connection, writes: Writes, report: Report
         process_id=os.getpid(),
         follows_commit=HAS_COMMITTED in vars(owner),
         is_scoped=is_scoped,
+        handled_error=handled_error,
     )
     vars(owner)[WATCH] = watch
     if watch.follows_commit:
@@ -113,7 +128,7 @@ def _wrap_close(owner_class: Any) -> None:
 
     @functools.wraps(close)
     def close_and_check(owner: Session | Connection, *args: Any, **kwargs: Any) -> None:
-        error = _end_watch(owner, has_failed=sys.exception() is not None)
+        error = _end_watch(owner)
         close(owner, *args, **kwargs)
         if error is not None:
             raise error
@@ -131,11 +146,13 @@ def _wrap_async_closes() -> None:
 
 def _note_failure(db: Any) -> None:
     """Look for an exception when an async `close` is called. It then runs in a task or greenlet, which has none."""
-    if sys.exception() is not None and (owner := _get_owner(db)) is not None:
-        _end_watch(owner, has_failed=True)
+    owner = _get_owner(db)
+    watch: Watch | None = None if owner is None else vars(owner).get(WATCH)
+    if watch is not None and watch.sees_failure():
+        watch.writes.event_topic = None
 
 
-def _end_watch(owner: Session | Connection, *, has_failed: bool) -> Exception | None:
+def _end_watch(owner: Session | Connection) -> Exception | None:
     """Stop watching a session or connection that is about to close. Report a loss, and return its error."""
     watch: Watch | None = vars(owner).pop(WATCH, None)
     if watch is None:
@@ -143,7 +160,7 @@ def _end_watch(owner: Session | Connection, *, has_failed: bool) -> Exception | 
     topic = watch.find_lost_topic()
     watch.writes.event_topic = None
     connection = watch.connection()
-    if topic is None or has_failed or connection is None or connection.invalidated:
+    if topic is None or watch.sees_failure() or connection is None or connection.invalidated:
         return None
     if watch.is_scoped and not watch.follows_commit:
         return None

@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy import Connection, Dialect, NestedTransaction, Transaction, event
 
 from redbroker.features.outbox.drivers import count_with_cursor
-from redbroker.features.outbox.other_writes import find_handler_connection, is_write
+from redbroker.features.outbox.other_writes import find_handler_connection, is_write, refuse_write
 
 WRITES = "_redbroker_writes"
 """An attribute that we add to a `Connection`. Its `info` would return to the pool."""
@@ -37,11 +37,13 @@ class Writes:
     has_changes    whether it has changed rows, apart from adding events
     event_topic    the topic of an event about which no commit or rollback has decided yet
     before_write   is called before each write, and may refuse it
+    at_commit      is called when it commits
     """
 
     has_changes: bool = False
     event_topic: str | None = None
     before_write: Callable[[], None] | None = None
+    at_commit: Callable[[], None] | None = None
 
 
 def track_writes(connection: Connection) -> Writes:
@@ -84,7 +86,7 @@ def check_statement(_cursor: object, sql: str, *arguments_and_context: Any) -> N
         return
     connection = context.root_connection
     if _is_beside_handler(connection):
-        raise RuntimeError(BESIDE_HANDLER)
+        refuse_write(BESIDE_HANDLER)
     writes = track_writes(connection)
     if writes.before_write is not None:
         writes.before_write()
@@ -96,8 +98,14 @@ def _check_commit(transaction: Transaction) -> None:
     if transaction is not connection.get_transaction():  # a savepoint, or it has ended
         return
     if _is_beside_handler(connection) and _has_changed_tables(connection):
-        connection.invalidate()  # nothing must commit if the caller catches the error
-        raise RuntimeError(BESIDE_HANDLER)
+        try:
+            refuse_write(BESIDE_HANDLER)
+        except RuntimeError:
+            connection.invalidate()  # nothing must commit if the caller catches the error
+            raise
+    writes: Writes | None = vars(connection).get(WRITES)
+    if writes is not None and writes.at_commit is not None:
+        writes.at_commit()
     _end_writes(connection)
     vars(connection)[HAS_COMMITTED] = True
 

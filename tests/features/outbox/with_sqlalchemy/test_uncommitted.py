@@ -137,6 +137,20 @@ async def test_a_session_for_the_event_alone_must_commit(shop: Shop, engine: sa.
         shop.add(db)
 
 
+@pytest.mark.parametrize("driver", ["pysqlite", "aiosqlite"])
+async def test_an_exception_from_before_the_event_excuses_no_loss(shop: Shop, database: Any) -> None:
+    try:
+        raise TimeoutError
+    except TimeoutError:
+        with expect_loss():
+            if isinstance(database, sa.Engine):
+                with Session(database) as db:
+                    shop.add(db)
+            else:
+                async with AsyncSession(database) as async_db:
+                    await shop.add(async_db)
+
+
 @pytest.mark.parametrize("change", ["statement", "flushed object", "later object"])
 async def test_closing_may_discard_changes_along_with_their_event(shop: Shop, engine: sa.Engine, change: str) -> None:
     Base.metadata.create_all(engine)
