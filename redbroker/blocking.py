@@ -266,8 +266,7 @@ class Consumer(Blocking):
     listener runs in the event loop's thread.
 
     Any thread may `close` the consumer. Then the `for` loop ends, other calls raise RuntimeError, and the records that
-    the reading thread got last do not count as processed. Neither do they after a `close` in `except`, or in a
-    `finally` that an exception passes.
+    the reading thread got last do not count as processed.
     """
 
     async_class = AsyncConsumer
@@ -391,6 +390,13 @@ class Consumer(Blocking):
         yield
         self._reader_thread_id = threading.get_ident()
 
+    def close(self) -> None:
+        """Close the consumer. May be called twice.
+
+        It commits the last records, unless it is called in `except`, or in a `finally` that an exception passes.
+        """
+        self._close(sys.exception())
+
     def _close(self, error: BaseException | None) -> None:
         """Close the consumer, as a `with` block does that ends with `error`.
 
@@ -398,7 +404,6 @@ class Consumer(Blocking):
         closing thread has not received these records itself, they may be unprocessed, so an error is passed in any
         case.
         """
-        error = error or sys.exception()  # `close` is called in a `finally` or `except`
         if self._reader_thread_id != threading.get_ident():
             error = error or ClientClosed("The last records are not processed.")
         super()._close(error)

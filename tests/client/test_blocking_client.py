@@ -401,3 +401,17 @@ def test_a_close_in_finally_commits_the_last_record_unless_an_exception_passes(v
     read_one(fails=False)
     read_one(fails=False)
     assert read == [b"tea", b"tea", b"milk"]
+
+
+def test_a_block_that_ends_normally_commits_also_while_another_exception_is_handled(valkey: Server) -> None:
+    with Producer(valkey.unix_url, num_partitions=1) as producer:
+        producer.send("orders", b"tea")
+        producer.send("orders", b"milk")
+    try:
+        raise KeyError("not in the cache")
+    except KeyError:
+        for value in (b"tea", b"milk"):
+            with Consumer(
+                "orders", storage=valkey.unix_url, group_id="g", group_initial_rebalance_delay_ms=0
+            ) as reader:
+                assert next(reader).value == value
