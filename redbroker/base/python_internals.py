@@ -1,6 +1,7 @@
 """The private names of asyncio, concurrent.futures, threading and atexit that RedBroker needs, for lack of public ones.
 
-No other module uses one. tests/base/test_python_internals.py fails if a version of Python changes them.
+No other module uses one, or reads bytecode. tests/base/test_python_internals.py fails if a version of Python changes
+them.
 """
 
 import asyncio
@@ -8,8 +9,15 @@ import atexit
 import sys
 import threading
 from contextvars import Context, ContextVar
+from opcode import opmap
 from types import FrameType
-from typing import Any
+from typing import Any, Literal
+
+type ResultUse = Literal["awaited", "thrown_away", "kept"]
+
+CACHE = opmap["CACHE"]
+RETURN_VALUE = opmap["RETURN_VALUE"]
+RESULT_USES: dict[int, ResultUse] = {opmap["GET_AWAITABLE"]: "awaited", opmap["POP_TOP"]: "thrown_away"}
 
 
 class FutureMixin:
@@ -72,3 +80,23 @@ def preset_thread_variable[T](thread: threading.Thread, variable: ContextVar[T],
         context = Context()
         context.run(variable.set, value)
         vars(thread)["_context"] = context
+
+
+def find_result_use() -> ResultUse:
+    """Return what will become of the result of the function that calls this, by the next instruction of its caller.
+
+    A caller that only returns it, such as a lambda, leaves that to its own caller. Callers written in C are not seen:
+    in the statement `results.extend(map(function, items))`, each result counts as thrown away.
+    """
+    frame = sys._getframe(1).f_back
+    while frame is not None:
+        code = frame.f_code.co_code
+        index = frame.f_lasti + 2
+        while index < len(code) and code[index] == CACHE:
+            index += 2
+        if index == len(code):
+            break
+        if code[index] != RETURN_VALUE:
+            return RESULT_USES.get(code[index], "kept")
+        frame = frame.f_back
+    return "kept"

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from redbroker.base.background import get_running_loop_or_none
-from redbroker.base.python_internals import FutureMixin, forget_running_loop, preset_thread_variable
+from redbroker.base.python_internals import FutureMixin, find_result_use, forget_running_loop, preset_thread_variable
 
 pytestmark = pytest.mark.slow
 
@@ -99,3 +99,24 @@ def test_a_thread_begins_with_a_preset_variable_unless_it_has_a_context() -> Non
         thread.start()
         thread.join()
     assert seen == ["preset", "unset"]
+
+
+async def test_a_function_finds_out_what_becomes_of_its_result() -> None:
+    def call(*_: int) -> Any:
+        uses.append(find_result_use())
+        return done
+
+    def pass_on() -> Any:
+        return call()
+
+    uses = list[str]()
+    done = asyncio.get_running_loop().create_future()
+    done.set_result(None)
+    for _ in range(100):  # Python specializes instructions that run often
+        await call()
+        await pass_on()
+        call(*[1])
+        pass_on()
+        kept = [call(), pass_on()]
+        await asyncio.gather(*kept)
+    assert uses == ["awaited", "awaited", "thrown_away", "thrown_away", "kept", "kept"] * 100

@@ -9,7 +9,6 @@ An app that stops accepts no new calls. Those that have begun may finish within 
 """
 
 import asyncio
-import atexit
 import contextvars
 import math
 import threading
@@ -195,7 +194,7 @@ class AppLoop:
         """Reset the state in a child process after a fork: the app of the parent does not run there."""
         if self._claimed_by or self._is_thread_starting:
             blocking_client.KEPT_FROM_PARENT.append(self._app.forget_parent())
-        self.pending.forget_parent()
+        self.pending.in_background.clear()
         self._reset()
 
     # --- called by the app, in its event loop --------------------------------------------------------------------
@@ -230,8 +229,6 @@ class AppLoop:
 
         Calls that only read are not waited for. Return the seconds that are left of `timeout_s`.
         """
-        if not self.is_in_sending_thread:  # that may stop only for the whole app, in which the program awaits them
-            self.pending.run_all()
         with self._lock:
             self.loop = None
         deadline_s = time.monotonic() + timeout_s
@@ -483,13 +480,6 @@ class AppLoop:
 
 
 APP_LOOPS: weakref.WeakSet[AppLoop] = weakref.WeakSet()
-
-
-@atexit.register
-def _run_pending_calls() -> None:
-    """Run what the program has never awaited. Python calls this before the earlier `blocking_client.close_all`."""
-    for app_loop in list(APP_LOOPS):
-        app_loop.pending.run_all()
 
 
 @after_fork

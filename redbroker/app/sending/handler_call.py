@@ -19,7 +19,6 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, Protocol
 
-from redbroker.app.sending.pending_calls import PendingCall
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError
@@ -211,7 +210,7 @@ class HandlerCall:
                 self.on_send()
             if IS_POOL_WORK.get() and self.has_transaction and not self.has_failed:
                 send = functools.partial(_send_after_transaction, send)
-            return PendingCall(calls.pending, name, calls.run_async(send))
+            return calls.pending.watch(name, calls.run_async(send))
         key = object()
         coroutine = self._run_send(key, calls, send)
         self._unawaited_sends[key] = coroutine
@@ -358,7 +357,8 @@ def runs_in_app_loop[S: Sends, **P, T](
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
     """Decorate an async method that sends, so that it runs in the app's event loop, whichever loop awaits it.
 
-    It runs even if it is not awaited. Within a handler, it belongs to the handler's call, which sees to that.
+    Within a handler, it belongs to the handler's call, which runs it even if it is not awaited. Elsewhere,
+    `pending_calls.py` deals with a forgotten `await`.
     """
     name = method.__qualname__
 
@@ -371,9 +371,8 @@ def runs_in_app_loop[S: Sends, **P, T](
         if call is not None:  # within a handler
             return call.add(calls, functools.partial(method, self, *args, **kwargs), name)
         if calls.loop is not None and calls.loop is get_running_loop_or_none():
-            return PendingCall(calls.pending, name, method(self, *args, **kwargs))
-        calls.pending.prepare_call()
-        return PendingCall(calls.pending, name, calls.run_async(functools.partial(method, self, *args, **kwargs)))
+            return calls.pending.watch(name, method(self, *args, **kwargs))
+        return calls.pending.watch(name, calls.run_async(functools.partial(method, self, *args, **kwargs)))
 
     return inspect.markcoroutinefunction(send)
 
@@ -388,8 +387,7 @@ def runs_if_dropped[S: Sends, **P, T](
         calls = self._calls
         if calls is None:
             return method(self, *args, **kwargs)
-        calls.pending.prepare_call()
-        return PendingCall(calls.pending, method.__qualname__, method(self, *args, **kwargs))
+        return calls.pending.watch(method.__qualname__, method(self, *args, **kwargs))
 
     return inspect.markcoroutinefunction(call)
 

@@ -9,6 +9,8 @@ example if the record is too large. A later error is a `DeliveryError` that carr
 
 import asyncio
 import contextlib
+import functools
+import inspect
 import logging
 import os
 import socket
@@ -24,6 +26,7 @@ from redbroker.base.client_names import find_module_name, name_kafka_client
 from redbroker.base.durations import Duration, StartTime, parse_event_start, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
+from redbroker.base.python_internals import find_result_use
 from redbroker.base.secret import hide_locals
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
@@ -49,6 +52,18 @@ CLOSE_MARGIN_S = 5.0
 STEPS_TO_READ = 4
 """Iterations of the event loop until a task or callback that waits for a record, also by `gather`, has its error."""
 REFUSAL_CHECK_S = 0.25
+
+
+def _sends_if_thrown_away[F: Callable[..., Any]](send: F) -> F:
+    """Decorate `Producer.send`, so that a call whose `await` is forgotten works as `send_nowait`."""
+
+    @functools.wraps(send)
+    def call(producer: Producer, /, *args: Any, **kwargs: Any) -> Any:
+        if find_result_use() == "thrown_away":
+            return producer.send_nowait(*args, **kwargs)
+        return send(producer, *args, **kwargs)
+
+    return cast(F, inspect.markcoroutinefunction(call))
 
 
 class Producer:
@@ -168,6 +183,7 @@ class Producer:
 
     # --- sending -----------------------------------------------------------------------------------------------
 
+    @_sends_if_thrown_away
     async def send(
         self,
         topic: str,

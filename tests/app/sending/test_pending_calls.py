@@ -1,11 +1,15 @@
-"""A call runs exactly once, whether it is awaited or not, unless the program cancels it."""
+"""A call runs exactly once, whether it is awaited or thrown away, and never if the program may have called it off."""
 
 import asyncio
+import contextlib
 import gc
 import inspect
-import threading
+import subprocess
+import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import anyio
 import pytest
@@ -13,8 +17,7 @@ from asgiref.sync import async_to_sync
 
 from redbroker import RedBroker
 from redbroker.blocking import Consumer
-from tests.support.programs import run_program
-from tests.support.servers import Server, wait_until
+from tests.support.servers import Server
 
 pytestmark = pytest.mark.slow
 
@@ -40,6 +43,7 @@ async def forget_await() -> None:
 
 SYNCHRONOUS: dict[str, Callable[[], Any]] = {
     "topic": lambda: NUMBERS.send(1),
+    "callback": partial(NUMBERS.send, 1),
     "app": lambda: APP.send("numbers", 1),
     "bytes": lambda: APP.send_bytes("numbers", b"1"),
     "function": lambda: mail.send(1),
@@ -81,7 +85,10 @@ async def test_async_code_sends_once_and_in_order(caplog: pytest.LogCaptureFixtu
         assert not caplog.records
         NUMBERS.send(6)
         await NUMBERS.send(7)
-        assert await t.sent(NUMBERS) == [1, 2, 3, 4, 5, 6, 7]
+        sends = list[Any]()
+        sends.extend(map(NUMBERS.send, [9, 8]))  # it only seems to throw them away
+        await asyncio.gather(*reversed(sends))
+        assert await t.sent(NUMBERS) == [1, 2, 3, 4, 5, 6, 7, 8, 9]
 
 
 async def test_a_send_that_is_closed_or_cancelled_before_it_begins_is_not_sent() -> None:
@@ -91,39 +98,62 @@ async def test_a_send_that_is_closed_or_cancelled_before_it_begins_is_not_sent()
         task.cancel()
         await asyncio.wait([task])
         del task
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(NUMBERS.send(3), timeout=0)
+        with patch.object(NUMBERS, "send"):
+            await NUMBERS.send(4)
         await t.settle()
         assert await t.sent(NUMBERS) == []
 
 
-async def test_a_kept_send_runs_when_its_app_stops_and_not_again() -> None:
-    async with APP.test():
-        kept = NUMBERS.send(1)
-        with pytest.raises(AttributeError, match=r"\.blocking"):
-            kept.offset  # type: ignore[attr-defined]  # noqa: B018
-    assert (await kept).offset == 0
+async def fail_between_arguments() -> None:
+    await asyncio.gather(NUMBERS.send(1), NUMBERS.send(1 // 0))
 
 
-@pytest.mark.parametrize("is_kept", [False, True])
-def test_an_error_that_no_caller_gets_fails_the_test_and_is_a_problem(is_kept: bool) -> None:
-    with pytest.raises(RuntimeError, match="not awaited, and has failed: SerializationError"), APP.test():
-        troubles = APP.connection._troubles
-        kept = [NUMBERS.send("no number")]  # type: ignore[arg-type]
-        if not is_kept:
-            kept.clear()
-    [trouble] = troubles.list_lasting()
-    assert ".blocking" in trouble.remedy
+async def fail_before_await() -> None:
+    send = NUMBERS.send(1)
+    _ = 1 // 0
+    await send
+
+
+async def take_out_of_list() -> None:
+    sends = [NUMBERS.send(1)]
+    sends.pop()
+
+
+async def leave_to_collector() -> None:
+    cycle = list[Any]()
+    cycle.extend(map(NUMBERS.send, [1]))
+    cycle.append(cycle)
+    del cycle
+    await asyncio.to_thread(gc.collect)
+
+
+async def take_for_result() -> None:
+    with pytest.raises(AttributeError, match=r"\.blocking"):
+        NUMBERS.send(1).offset  # type: ignore[attr-defined]  # noqa: B018
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_the_garbage_collector_does_not_wait_for_a_send() -> None:
-    with APP.test() as t:
-        cycle: list[Any] = [NUMBERS.send(1)]
-        cycle.append(cycle)
-        del cycle
-        with APP._calls._lock:
+@pytest.mark.parametrize(
+    "program", [fail_between_arguments, fail_before_await, take_out_of_list, leave_to_collector, take_for_result]
+)
+async def test_a_kept_send_that_is_never_awaited_is_reported_and_not_sent(program: Callable[[], Any]) -> None:
+    with pytest.raises(RuntimeError, match=r"not awaited.* did not run"):
+        async with APP.test() as t:
+            with contextlib.suppress(ZeroDivisionError):
+                await program()
             gc.collect()
-            assert "redbroker-unawaited" in [thread.name for thread in threading.enumerate()]
-        wait_until(lambda: t.sent(NUMBERS) == [1])
+            sent = await t.sent(NUMBERS)
+    assert sent == []
+
+
+def test_an_error_that_no_caller_gets_fails_the_test_and_is_a_problem() -> None:
+    with pytest.raises(RuntimeError, match="not awaited, and has failed: SerializationError"), APP.test():
+        troubles = APP.connection._troubles
+        NUMBERS.send("no number")  # type: ignore[arg-type]
+    [trouble] = troubles.list_lasting()
+    assert ".blocking" in trouble.remedy
 
 
 def test_an_interrupt_during_a_dropped_send_is_raised_by_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,8 +179,9 @@ lines.send("dropped")
 """
 
 
-def test_a_script_sends_all_before_it_ends_and_its_child_does_not(valkey: Server) -> None:
-    run_program(SCRIPT, valkey.url)
+def test_a_script_sends_what_it_throws_away_and_reports_once_what_it_keeps(valkey: Server) -> None:
+    done = subprocess.run([sys.executable, "-c", SCRIPT, valkey.url], capture_output=True, text=True, timeout=50)
+    assert done.stderr.count("TypedTopic.send was not awaited, and has failed") == 1, done.stderr
     with Consumer("lines", storage=valkey.url, auto_offset_reset="earliest") as consumer:
-        assert sum(consumer.end_offsets().values()) == 2
-        assert [next(consumer).value, next(consumer).value] == [b"dropped", b"kept"]
+        assert sum(consumer.end_offsets().values()) == 1
+        assert next(consumer).value == b"dropped"

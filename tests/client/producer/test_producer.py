@@ -611,3 +611,14 @@ async def test_few_unread_errors_are_kept_and_all_are_counted(valkey: Server) ->
         assert len(producer._state.unread_errors._failures) == UNREAD_FAILURES_MAX
         with pytest.raises(DeliveryError, match="has not read: 100"):
             await producer.flush()
+
+
+async def test_a_send_without_await_is_stored_or_raised_by_flush(valkey: Server) -> None:
+    async with Producer(valkey.unix_url, auto_create_topics=False) as producer:
+        producer.send("missing", b"forgotten")  # type: ignore[unused-coroutine]
+        with pytest.raises(DeliveryError):
+            await producer.flush()
+    async with Producer(valkey.unix_url) as producer:
+        producer.send("t", b"forgotten", partition=0)  # type: ignore[unused-coroutine]
+        producer.send("t", b"called off", partition=0).close()
+        assert (await producer.send("t", b"awaited", partition=0)).offset == 1
