@@ -16,7 +16,8 @@ GROUPS_AT_ONCE = 100
 async def load_namesakes(engine: Engine, request: ReportRequest) -> list[str]:
     """Return the groups that have had the `handler` of the `service` in the `topic`, which are options of the request.
 
-    The requested group is left out, and so are groups that were renamed, or that have no offset in the topic.
+    Without a `handler`, each one counts. The requested group is left out, and so are groups that were renamed, or that
+    have no offset in the topic.
     """
     topic = request.options.get("topic", "")
     service = request.options.get("service", "")
@@ -50,13 +51,13 @@ async def load_stream_topics(engine: Engine, request: ReportRequest) -> list[str
 
 
 def _has_handler(group: ConsumerGroup, topic: str, service: str, handler: str) -> bool:
-    """Return whether a group has or had one of the functions in `handler`, in which commas separate their names."""
+    """Return whether a group has or had one of the functions that commas separate in `handler`, or any if it is ""."""
     known_handlers = [group.handlers[topic]] if topic in group.handlers else []
-    labels = [member.label for member in group.members.values() if topic in member.topics]
-    # A group without stored handlers has only the labels of its members.
+    # A group without stored handlers has only the labels of its members. Those of streams have no pattern.
+    labels = [member.label for member in group.members.values() if topic in member.topics and member.pattern]
     known_handlers += [(label.service, label.handler) for label in labels if label]
     functions = set(handler.split(", "))
     return any(
-        known_service == service and not functions.isdisjoint(known_handler.split(", "))
+        known_service == service and (not handler or not functions.isdisjoint(known_handler.split(", ")))
         for known_service, known_handler in known_handlers
     )

@@ -92,6 +92,7 @@ class Declarations:
                 other.add_other_groups(subscription.group_names)
                 subscription.add_other_groups(other.group_names)
         self.subscriptions.append(subscription)
+        subscription.note_declared()
 
     def check_not_running(self, addition: str, fix: str) -> None:
         """Raise RuntimeError if the app runs, because then it is too late to declare something.

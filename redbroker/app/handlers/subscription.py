@@ -31,6 +31,8 @@ CONCURRENCY_MAX = 1_000
 BATCH_MAX = 10_000
 DELIVERY_LIMIT = 5
 """Default of `delivery_limit` for a handler with `dlq`."""
+DECLARED_GROUPS: dict[str, set[str]] = {}
+"""By topic, the groups of all apps of this process. Those of one module have the same service name."""
 
 
 class CommonOptions(TypedDict, total=False):
@@ -118,6 +120,10 @@ class Subscription:
     def add_other_groups(self, names: list[str]) -> None:
         """Note the names of another group with which the app reads the topic. They are no earlier ones of this one."""
         self.other_groups += names
+
+    def note_declared(self) -> None:
+        """Add the names of the group to `DECLARED_GROUPS`."""
+        DECLARED_GROUPS.setdefault(self.topic.name, set()).update(self.group_names)
 
     def _check_undecodable(self) -> None:
         """Raise if `undecodable` is no known policy."""

@@ -11,6 +11,7 @@ from uuid import uuid4
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.handlers.subscription import DECLARED_GROUPS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.groups import Groups
 from redbroker.engine.groups.offsets import Offsets
@@ -168,7 +169,7 @@ async def test_a_correct_program_starts(
 
 
 @pytest.mark.virtual_time
-async def test_another_function_of_a_service_with_the_same_name_starts(
+async def test_another_app_of_the_same_process_and_service_starts(
     valkey: Server, caplog: pytest.LogCaptureFixture
 ) -> None:
     await Books(valkey.url).run("accounting")
@@ -182,3 +183,61 @@ async def test_another_function_of_a_service_with_the_same_name_starts(
     async with app:
         await until(lambda: mailed == [1])
     assert not list_warnings(caplog)
+
+
+def build_with_other_function(url: str, group: str, charged: list[int], **options: Any) -> RedBroker:
+    app = RedBroker(url, service_name="books")
+
+    @app.topic("fees", value=int).subscribe(group=group, **options)
+    async def charge(fee: int) -> None:
+        charged.append(fee)
+
+    return app
+
+
+async def test_a_group_that_is_renamed_with_its_function_is_refused(url: str) -> None:
+    await Books(url).run("accounting")
+    DECLARED_GROUPS.clear()  # a deploy begins a new process
+    charged = list[int]()
+    async with build_with_other_function(url, "ledger", charged) as app:
+        await until(lambda: "formerly='accounting'" in str(app.health()["failure"]))
+    async with build_with_other_function(url, "ledger", charged, formerly="accounting") as app:
+        await app.send("fees", 2)
+        await until(lambda: charged)
+    assert charged == [2]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("old", "still_declared", "new"),
+    [
+        ("accounting", ["accounting"], "mails"),
+        ("cache-web-0", ["cache-web-1"], "mails"),
+        ("cache-3f9a77c2", [], "mails"),
+        ("accounting", [], "cache-web-1"),
+    ],
+)
+async def test_a_further_function_starts(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, old: str, still_declared: list[str], new: str
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "web-1")
+    books = Books(valkey.url)
+    await books.run(old)
+    DECLARED_GROUPS.clear()
+    books.build(*still_declared)
+    charged = list[int]()
+    async with build_with_other_function(valkey.url, new, charged):
+        await until(lambda: charged == [1])
+
+
+@pytest.mark.virtual_time
+async def test_a_handler_starts_beside_the_streams_of_its_service(valkey: Server) -> None:
+    streams = RedBroker(valkey.url, service_name="books", application_id="totals")
+    streams.topic("fees", value=int, partitions=1)
+    streams.stream("fees", value=int).to("copies")
+    charged = list[int]()
+    async with streams:
+        await streams.send("fees", 1)
+        await until(lambda: streams.connection.engine.offsets.fetch("totals"))
+        async with build_with_other_function(valkey.url, "ledger", charged):
+            await until(lambda: charged == [1])
