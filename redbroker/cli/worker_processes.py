@@ -34,6 +34,7 @@ from redbroker.cli.running import run
 from redbroker.cli.serve import preload_worker, print_ready, serve
 from redbroker.cli.wiring import preload_jobs
 from redbroker.cli.worker_ports import build_worker_settings
+from redbroker.engine.assembly import ACCEPTED_URLS
 from redbroker.security.listeners import load_checked_listeners
 
 if TYPE_CHECKING:
@@ -179,6 +180,7 @@ class WorkerSupervisor:
     def _print_ready(self) -> None:
         """Print one `ready` line for all workers."""
         self.has_printed_ready = True
+        ACCEPTED_URLS.add(self.settings.storage_url)  # a restarted worker is not refused while the others serve
         all_addresses = [worker.ready for worker in self.workers if worker.ready]
         combined = dict(all_addresses[0])
         for name in ("kafka", "http"):  # the other parts are the same for all, or only the first worker has them

@@ -1,7 +1,8 @@
 """Finds the masters that are known to lose data. A process that would write to them does not start.
 
 A master is lossy if it may evict any key, or if it has no append-only file and has never had a replica. A setting that
-a server does not show is no reason.
+a server does not show is no reason. Neither is the missing file of a managed service, which has its own ways to keep
+data, and does not show them.
 
 A failover uses up a replica, and Redis soon forgets that it had one. So the hash `MetaKeys.replicated` remembers it.
 """
@@ -55,20 +56,19 @@ async def _select_lossy(engine: Engine) -> list[Finding]:
     """Return those of `engine.findings` that make a master lossy, and remember which masters have a replica."""
     storage = cast("RedisStorage", engine.storage)
     masters_by_address = {str(master.address): master for master in storage.topology.masters}
+    is_managed = storage.config_access.is_managed or storage.service is not None
     lossy_findings = []
     for finding in engine.findings:
         master = masters_by_address.get(finding.server)
         if master is None or not finding.may_refuse_start:
             continue
-        if finding.kind == "evicts_any_key" or not await _has_had_replica(engine, storage, master):
+        if finding.kind == "evicts_any_key" or not (is_managed or await _has_had_replica(engine, storage, master)):
             lossy_findings.append(finding)
     return lossy_findings
 
 
 async def _has_had_replica(engine: Engine, storage: RedisStorage, master: Master) -> bool:
     """Return whether a master has a replica, or may have had one. If Redis shows that now, store it for later."""
-    if storage.service:  # its proxy hides the replicas
-        return True
     key = MetaKeys(engine.settings.key_prefix).replicated
     node_ids = master.node_ids if storage.cluster else (ONLY_MASTER,)
     if await _shows_replica(engine, storage, master):

@@ -1,5 +1,7 @@
 """Processes that write refuse a Redis that is known to lose data, and no other."""
 
+import os
+import signal
 import subprocess
 import time
 from collections.abc import Iterator
@@ -9,12 +11,14 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
+from examples.processes import Process
 from redbroker import Admin, Consumer, KafkaError, Producer, RedBroker, outbox_tables
 from redbroker.engine import assembly
 from tests.support.clusters import a_cluster, in_step
 from tests.support.command import command, failure, own_process
 from tests.support.rewriting_proxy import proxy_to
 from tests.support.servers import Server, started, wait_until
+from tests.support.service import a_service
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
@@ -103,13 +107,20 @@ async def test_the_embedded_server_and_the_fixture_need_no_setting(
     assert not caplog.messages
 
 
-async def test_a_setting_counts_only_if_a_server_without_config_shows_it_in_info() -> None:
+async def test_a_managed_service_is_refused_only_for_an_eviction_that_it_shows(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with Server("--rename-command", "CONFIG", "", "--maxmemory-policy", "allkeys-lru") as server:
-        with pytest.raises(KafkaError, match=r"allkeys-lru.*appendonly is no"):
+        with pytest.raises(KafkaError, match="allkeys-lru"):
             await start_sender(server.url)
         sections = [b"server", b"clients", b"replication", b"cluster", b"keyspace"]
         async with proxy_to(server, lambda words: [*words, *sections] if words == [b"INFO"] else None) as proxy:
             await start_sender(proxy.url)
+    with Server("--rename-command", "CONFIG", "") as server:
+        await start_sender(server.url)
+        assert f"{server.address}: appendonly is no" in caplog.text
+    with a_service() as service:
+        await start_sender(service.url, replicas=0)
 
 
 async def test_a_server_whose_replica_is_used_up_is_accepted_also_after_its_restart(
@@ -167,6 +178,18 @@ async def test_a_process_that_has_started_goes_on_also_with_a_new_connection() -
         app._host.forget_parent()
         async with app.sending():
             await orders.send("after a fork")
+
+
+def test_a_worker_that_its_supervisor_starts_again_is_not_refused() -> None:
+    with Server(*DURABLE) as server:
+        workers = Process("worker", "--workers", "2", "--port", "0", "--storage", server.url)
+        try:
+            server.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+            child, _ = Path(f"/proc/{workers.pid}/task/{workers.pid}/children").read_text().split()
+            os.kill(int(child), signal.SIGKILL)
+            wait_until(lambda: "is ready again" in "".join(workers.last_lines))
+        finally:
+            assert workers.stop() == 0
 
 
 async def test_a_web_server_that_has_started_without_redis_waits_for_its_fix(monkeypatch: pytest.MonkeyPatch) -> None:

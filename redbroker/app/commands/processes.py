@@ -28,7 +28,7 @@ from redbroker.base.stop_signals import DEFAULT_STOP_HANDLERS, DUPLICATE_SIGNAL_
 log = logging.getLogger(__name__)
 
 PARENT_VARIABLE = "_REDBROKER_RUN"
-"""The variable with the number of a child, and its end of the link."""
+"""The variable with the number of a child, its end of the link, and 1 if it replaces a child that was killed."""
 CHECK_MS = 100
 STOP_MARGIN_S = 20.0
 STOP_EXIT_CODES = (0, -signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGINT)
@@ -43,7 +43,11 @@ class Parent:
     """
 
     def __init__(self) -> None:
-        self.number, self._link = map(int, os.environ.pop(PARENT_VARIABLE, "0 0").split())
+        number, link, is_replacement = os.environ.pop(PARENT_VARIABLE, "0 0 0").split()
+        self.number = int(number)
+        self._link = int(link)
+        self.is_replacement = is_replacement == "1"
+        """Whether it replaces a child that was killed."""
         self.drain_s = 0.0
 
     def start_watching(self) -> None:
@@ -78,13 +82,14 @@ class Child:
         self.deaths = RestartBackoff()
         self.process: subprocess.Popen[bytes] | None = None
         self.link: socket.socket | None = None  # the parent's end; None unless the child should keep running
+        self.was_killed = False  # its last process, from outside
         self.start_s = 0.0  # when it has started; without a process, the earliest time for its next start
 
     def start(self, command_line: list[str]) -> None:
         """Start `redbroker` with these arguments in a new process, which inherits one end of a new link."""
         child_end, self.link = socket.socketpair()
         with child_end:
-            variables = os.environ | {PARENT_VARIABLE: f"{self.number} {child_end.fileno()}"}
+            variables = os.environ | {PARENT_VARIABLE: f"{self.number} {child_end.fileno()} {self.was_killed:d}"}
             self.process = subprocess.Popen(
                 [*build_module_command("redbroker"), *command_line], env=variables, pass_fds=[child_end.fileno()]
             )
@@ -159,13 +164,14 @@ class Processes:
     def _on_child_ended(self, child: Child, exit_code: int) -> None:
         """Decide what follows the end of a child: its restart, a wait for a changed file, or the stop of all."""
         was_stopped = child.link is None  # this process has asked it to stop
+        child.was_killed = not was_stopped and exit_code <= 0  # also if a signal has let it stop with code 0
         child.process = None
         child.stop()  # only closes the socket to it
         message = f"Process {child.number} has ended ({describe_exit(exit_code)})."
         if was_stopped:
             if self._is_stopping and exit_code not in STOP_EXIT_CODES:
                 self._exit_code = self._exit_code or max(exit_code, 1)
-        elif exit_code <= 0:  # a signal has killed it, or stopped it with code 0: the app has not failed
+        elif child.was_killed:  # the app has not failed
             delay_s = child.deaths.next_delay_s(child.start_s)
             child.start_s = time.monotonic() + delay_s
             log.error("%s It starts again in %.0f s.", message, delay_s)

@@ -44,8 +44,11 @@ def _run_in_this_process(target: str, queues: str | None, http: str | None) -> i
     """Import and run the app, and return the exit code. This process may be a child of `--processes` or `--reload`."""
     from redbroker.app.commands.processes import Parent
     from redbroker.app.loading import load_app
+    from redbroker.client.connection import Connection
 
     parent = Parent()
+    if parent.is_replacement:  # its refusal would stop all other processes
+        Connection.refuses_lossy_storage = False
     app = load_app(target)
     _show_logs(f"{target}[{parent.number}]" if parent.number else target)
     declared = app._declared

@@ -208,8 +208,6 @@ def _check_persistence(
     server: str, info: Mapping[str, str], config: Mapping[str, str], embedded: bool, *, voters: bool
 ) -> Iterable[Finding]:
     """Yield findings about the append-only file: whether it is on, how often it is synced, and failed writes."""
-    if info.get("os") == "Amazon MemoryDB":  # it stores each write in a log of its own, before it replies
-        return
     if config["appendonly"] == "no":
         yield Finding(
             "risk",

@@ -79,7 +79,7 @@ import os, socket
 from redbroker.__main__ import main
 
 child_end, parent_end = socket.socketpair()
-os.environ["{PARENT_VARIABLE}"] = f"2 {{child_end.fileno()}}"
+os.environ["{PARENT_VARIABLE}"] = f"2 {{child_end.fileno()}} 0"
 main()
 """
 SUPERVISOR = """
@@ -93,7 +93,7 @@ main()
 SMALL_CHILD = f"""
 import os, sys
 
-number, link = os.environ["{PARENT_VARIABLE}"].split()
+number, link, _ = os.environ["{PARENT_VARIABLE}"].split()
 os.write(int(link), b".")
 os.write(2, f"[{{number}}] Starts as process {{os.getpid()}}: {{' '.join(sys.argv[1:])}}\\n".encode())
 os.read(int(link), 1)
@@ -288,6 +288,21 @@ def test_a_child_starts_again_unless_it_fails(service: Service) -> None:
     assert service.end() == 1
     assert "No module named 'missing_library'" in service.log
     assert "[1] Has stopped." in service.log
+
+
+def test_a_child_that_starts_again_accepts_a_redis_that_has_become_lossy(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDBROKER_STORAGE_DISPOSABLE", "false")
+    with Server("--appendonly", "yes") as server:
+        service.url = server.url
+        service.start("shop:app --processes 2")
+        service.logs("Storage: ", 2)
+        server.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        service.kill_second_child()
+        service.logs("Storage: ", 3)
+        service.process.terminate()
+        assert service.end() == 0
 
 
 def test_the_second_child_takes_the_next_port_and_keeps_the_log_format_of_the_program(service: Service) -> None:

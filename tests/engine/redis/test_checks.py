@@ -164,11 +164,6 @@ def test_a_new_enough_server_is_accepted(version):
     check_version("a:1", {"redis_version": version})
 
 
-def test_memorydb_needs_no_append_only_file():
-    info = GOOD_INFO | {"aof_enabled": "0", "os": "Amazon MemoryDB"}
-    assert not [finding for finding in check_server("a:1", info, None, Settings()) if finding.level == "risk"]
-
-
 def test_a_user_without_config_set_is_not_advised_to_turn_on_appendonly_by_a_restart() -> None:
     [found] = findings(config={"appendonly": "no"})
     finding = replace(found, sentence="other words")

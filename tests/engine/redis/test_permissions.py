@@ -137,7 +137,7 @@ async def test_managed_services_may_remove_all_administrative_commands() -> None
         "MIGRATE", "MODULE", "MONITOR", "OBJECT", "PSYNC", "REPLICAOF", "SAVE", "SHUTDOWN", "SLAVEOF", "SYNC",
     )  # fmt: skip
     options = [word for name in removed for word in ("--rename-command", name, "")]
-    with Server("--appendonly", "yes", *options) as server:
+    with Server(*options) as server:  # like MemoryDB, it has neither an append-only file nor a replica
         async with (
             Producer(server.url, storage_disposable=False) as producer,
             Consumer("orders", storage=server.url) as consumer,
