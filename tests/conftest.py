@@ -138,6 +138,13 @@ def pytest_collectstart(collector: pytest.Collector) -> None:
         collector.add_marker("anyio")
 
 
+@pytest.fixture
+def as_a_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the variables that spare tests the refusals of a missing address and of a Redis that loses data."""
+    monkeypatch.delenv("REDBROKER_STORAGE_URL")
+    monkeypatch.delenv("redbroker_storage_disposable", raising=False)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def own_data_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Tests that name no storage get an embedded one, but not with the data of the person who runs them."""

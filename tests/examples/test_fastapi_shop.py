@@ -26,7 +26,7 @@ from tests.support.programs import ROOT
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.tools import missing
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_a_reader")]
 
 PROJECT = ROOT / "examples" / "fastapi_shop"
 PAGE = (ROOT / "docs" / "guides" / "production.md").read_text()
@@ -284,7 +284,6 @@ def test_each_order_is_billed_once_despite_a_dead_letter_outages_and_a_kill(shop
     set_up_project(shop)
     handlers = shop.start_handlers()
     shop.start("uvicorn web:api --port 8000", shop.web_port)
-    shop.follow("redbroker topic config orders --set retention.ms=10d")
     assert "WARNING" not in (shop.folder / "log").read_text()
 
     place_orders_and_find_dead_letter(shop)

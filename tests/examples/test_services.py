@@ -105,6 +105,7 @@ async def test_an_order_that_is_not_shipped_is_found_and_repaired(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("as_a_reader")
 def test_the_example_prints_all_that_the_repair_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = tmp_path / "log"
     command = [sys.executable, "-m", "examples.services"]

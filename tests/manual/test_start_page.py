@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.servers import free_port, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_a_reader")]
 
 
 PAGE = (Path(__file__).parents[2] / "docs" / "start.md").read_text()
