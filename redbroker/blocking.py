@@ -56,7 +56,7 @@ def from_async[A, **P, T](
         result: T = self._call_by_name(name, args, kwargs)
         return result
 
-    functools.update_wrapper(blocking, method)
+    functools.update_wrapper(blocking, method, updated=())  # without the mark of a coroutine function
     return blocking
 
 

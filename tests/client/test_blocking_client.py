@@ -1,6 +1,7 @@
 """The clients without async: in one thread, in many, interrupted, never closed."""
 
 import asyncio
+import inspect
 import signal
 import subprocess
 import threading
@@ -415,3 +416,7 @@ def test_a_block_that_ends_normally_commits_also_while_another_exception_is_hand
                 "orders", storage=valkey.unix_url, group_id="g", group_initial_rebalance_delay_ms=0
             ) as reader:
                 assert next(reader).value == value
+
+
+def test_frameworks_and_mocks_take_send_for_a_synchronous_function() -> None:
+    assert not inspect.iscoroutinefunction(Producer.send)

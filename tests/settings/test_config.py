@@ -23,7 +23,7 @@ def file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path / "redbroker.toml"
 
 
-def test_who_still_sets_strict_is_told_what_replaces_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_for_strict_names_what_replaces_it(monkeypatch: pytest.MonkeyPatch) -> None:
     advice = "is not a setting.*storage_disposable=true; fix: remove it"
     with pytest.raises(SettingsError, match=advice):
         Settings(strict=True)
