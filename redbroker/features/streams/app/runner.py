@@ -51,6 +51,7 @@ from redbroker.features.streams.run.tasks.purge import purge_regularly
 from redbroker.features.streams.run.tasks.silence_watch import SilenceWatch, list_wait_lengths_ms
 from redbroker.features.streams.run.tasks.sizes import StoreSizes
 from redbroker.features.streams.run.tasks.task import Task
+from redbroker.features.streams.run.tasks.timer_watch import SENDING_S, TIMER_LOOK_S, TimerWatch
 from redbroker.features.streams.run.tasks.upstream import Upstream
 from redbroker.features.streams.run.tasks.waiter import BLOCKED_MIN_DELAY_S
 from redbroker.features.streams.state.description import Application
@@ -137,8 +138,11 @@ class StreamRunner(Runner, RebalanceListener):
             warning.log()
         self._engine = require_redis(connection.engine)
         self._waits = find_waits(plan, strict_order=config.strict_order)
+        real_clock: Clock | None = clock
         if isinstance(clock, ManualClock):  # the clock of a test stands still, so no wait would end
             self._waits = {subtopology: waits.keep_only_following() for subtopology, waits in self._waits.items()}
+            real_clock = None
+        self._timer_watch = TimerWatch(self._engine, application_id, real_clock)
         self._upstream = Upstream(
             self._engine,
             application_id,
@@ -181,6 +185,8 @@ class StreamRunner(Runner, RebalanceListener):
         if any(source.internal for source in self._plan.sources.values()):
             loops += self._follow_upstream(), purge_regularly(self._engine, self.tasks)
         loops += map(self._watch_silence, self._silence_watches)
+        if any(waits.shares_time for waits in self._waits.values()):
+            loops.append(self._watch_timers())
         return [self._supervisor.start(loop) for loop in loops]
 
     async def _drain(self) -> None:
@@ -313,6 +319,7 @@ class StreamRunner(Runner, RebalanceListener):
         # learn that from `_follow_upstream` meanwhile, and then this call finds nothing new. The markers show both.
         for watch in self._silence_watches:
             await watch.refresh(list(self.tasks.values()))
+        await self._timer_watch.refresh(list(self.tasks.values()))
         await self._upstream.refresh(list(self.tasks.values()))
         free_tasks = [task for task in self.tasks.values() if not task.holds.is_held and not task.has_held_sender]
         if any(task.has_waiting_result for task in free_tasks):
@@ -466,6 +473,13 @@ class StreamRunner(Runner, RebalanceListener):
                 if any(task.awaited_topics for task in released):
                     await self._upstream.refresh(released)
             await sleep_to_tick(watch.get_interval_s())
+
+    async def _watch_timers(self) -> None:
+        """Let the timers fire that the records of other partitions have made due. Runs until cancelled."""
+        while True:
+            await sleep_to_tick(TIMER_LOOK_S)
+            with contextlib.suppress(KafkaError):  # the next round tries again
+                await self._timer_watch.refresh(list(self.tasks.values()), sending_s=SENDING_S)
 
     async def _commit_regularly(self) -> None:
         """Commit the offsets of all tasks to the consumer group every `COMMIT_S`, until cancelled.

@@ -108,7 +108,7 @@ class Timing:
 
     def _find_peers(self, sender: Subtopology) -> set[Subtopology]:
         peers: set[Subtopology] = set()
-        if any(map(_has_due_work, sender.nodes)):
+        if any(map(has_due_work, sender.nodes)):
             for reader in self.list_downstream(sender):
                 if reader is not sender and _uses_time(reader):
                     peers.update(self._upstream[reader])
@@ -156,7 +156,7 @@ def mark_time_dependence(plan: Plan) -> Plan:
     return plan.with_changes(sources=sources)
 
 
-def _has_due_work(node: Node) -> bool:
+def has_due_work(node: Node) -> bool:
     """Return whether an operation does something when the stream time reaches a certain value."""
     has_windows = node.format is not None and bool(node.format.window)
     stores_records = node.operation in ("join", "table_lookup") and bool(node.stores)
@@ -195,7 +195,7 @@ def _comes_from_holders(node: Node) -> bool:
 
 def _uses_time(subtopology: Subtopology) -> bool:
     """Return whether a record can have another result here if it comes after records with later times."""
-    return any(map(_has_due_work, subtopology.nodes)) or _uses_order(subtopology)
+    return any(map(has_due_work, subtopology.nodes)) or _uses_order(subtopology)
 
 
 def _uses_order(subtopology: Subtopology) -> bool:

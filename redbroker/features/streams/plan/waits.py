@@ -39,6 +39,7 @@ class Waits:
     follow_after_ms   how long its own partition must be silent for that
     meets_others      whether its events meet the records of other partitions or topics in a task
     senders_wait      whether they have already done so in an earlier task
+    shares_time       whether its timers can fire by the time of its fastest task, without a wait
     """
 
     inputs: Mapping[str, frozenset[str]] = field(default_factory=dict)
@@ -50,10 +51,13 @@ class Waits:
     follow_after_ms: int = LONG_WAIT_MS
     meets_others: bool = False
     senders_wait: bool = False
+    shares_time: bool = False
 
     def keep_only_following(self) -> Waits:
         """Return the waits for `app.test()`, in which a silent partition holds up nothing but its own results."""
-        return Waits(followed_topics=self.followed_topics, follow_after_ms=self.follow_after_ms)
+        return Waits(
+            followed_topics=self.followed_topics, follow_after_ms=self.follow_after_ms, shares_time=self.shares_time
+        )
 
 
 def find_waits(plan: Plan, *, strict_order: bool = False) -> dict[Subtopology, Waits]:
@@ -97,6 +101,7 @@ class EventPaths:
             follow_after_ms=min(_list_idle_ms(subtopology.nodes), default=max(wait_ms, LONG_WAIT_MS)),
             meets_others=bool(inputs) and _mixes_partitions(subtopology),
             senders_wait=any(map(_mixes_partitions, senders)),
+            shares_time=not strict_order and _can_share_time(subtopology),
         )
 
     def _find_origins(self, node: Node) -> frozenset[str]:
@@ -185,6 +190,16 @@ def _find_causes(plan: Plan, node: Node) -> set[Node]:
         if cause in plan.sinks_by_source and plan.sources[str(cause.topic)].is_awaited:
             pending.append(plan.sinks_by_source[cause])
     return causes
+
+
+def _can_share_time(subtopology: Subtopology) -> bool:
+    """Return whether a subtopology has timers, and its tasks have no common time yet, as behind an internal topic.
+
+    `idle=` asks for a wait. It also moves the time of a silent task with the clock, which must not reach the others.
+    """
+    if any(source.internal for source in subtopology.sources) or _list_idle_ms(subtopology.nodes):
+        return False
+    return any(holder.operation == "process" for holder in _list_holders(subtopology))
 
 
 def _mixes_partitions(subtopology: Subtopology) -> bool:

@@ -41,7 +41,7 @@ INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, RESENT_HEADER, CORRECTED_HEADE
 IDLE_CAUSE = "the clock, because of idle="
 QUIET_CAUSE = "the other partitions, while that of the record was silent"
 """Both causes are codes in the stored state of a task: never change them."""
-SavedTime = tuple[int, int, int, Mapping[str, int]]
+SavedTime = tuple[int, int, int, Mapping[str, int], int, int]
 
 
 class Held(NamedTuple):
@@ -117,6 +117,8 @@ class StreamTime:
     complete_ms   no earlier records are expected to be written. Infinite if the task waits for no partitions
     overdue_ms    up to this time, silent partitions are not awaited any longer
     follow_ms     up to this time, the task may release what it holds, although its own partition has not reached it
+    shared_ms     the time of the fastest task, up to which timers have fired here: see `run/tasks/timer_watch.py`
+    sharing_ms    what `shared_ms` becomes when the timers up to it have fired, before the next record. Otherwise -1
     held_ms       the earliest time among the results that tasks upstream hold back (`held_upstream`), and the records
                   that must wait behind a later one to keep the order of their sender. Nothing after it is due
     wanted_ms     the task has a record with this time, which waits for results that are held back upstream. The senders
@@ -139,6 +141,8 @@ class StreamTime:
         self.passed_upstream = Passed()
         self.overdue_ms = -1
         self.follow_ms = -1
+        self.shared_ms = int(fields.get("shared", -1))
+        self.sharing_ms = -1
         self.senders_wait = False  # a task upstream can have gone on without the partition of a record
         self._missed_ms = -1  # the last closed time that a record has got, because its own partition was behind it
         self.held_ms = math.inf
@@ -163,11 +167,11 @@ class StreamTime:
 
     def save(self) -> SavedTime:
         """Return what `restore` needs to undo a batch."""
-        return self.now_ms, self.reached_ms, self.seen_ms, self.topic_ms
+        return self.now_ms, self.reached_ms, self.seen_ms, self.topic_ms, self.shared_ms, self.sharing_ms
 
     def restore(self, saved: SavedTime) -> None:
         """Go back to the time before a batch that has failed."""
-        self.now_ms, self.reached_ms, self.seen_ms, self.topic_ms = saved
+        self.now_ms, self.reached_ms, self.seen_ms, self.topic_ms, self.shared_ms, self.sharing_ms = saved
 
     def observe_records(self, times_ms: Sequence[int], records: Sequence[ConsumerRecord] = ()) -> list[int]:
         """Move `seen_ms` over records of an application's topic, and return the stream time at each of them.
@@ -288,6 +292,11 @@ class StreamTime:
             self.seen_ms = int(due_ms)
             self.overdue_ms = max(self.overdue_ms, self.seen_ms)
             self.causes = {self.seen_ms: QUIET_CAUSE}
+
+    def finish_sharing(self) -> None:
+        """Note that the timers up to `sharing_ms` have fired."""
+        self.shared_ms = max(self.shared_ms, self.sharing_ms)
+        self.sharing_ms = -1
 
     def note_followed(self, moved_ms: int, clock_ms: int) -> None:
         """Note that `seen_ms` has followed other tasks by `moved_ms`, so that `follow_clock` does not add that again.

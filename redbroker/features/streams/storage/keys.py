@@ -17,6 +17,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           failed     "<epoch> <commit>": while both are current, a failure holds the task
                           paused     likewise: it sends no more, because a failure holds another task
                           reached    what `time` would be without the wait for silent partitions
+                          shared     time of another task, up to which its timers have fired, see timer_watch.py
                           awaits     "<topic>:<partition>": the slowest partition for which it waits
                           read <topic>             how far it has read an event topic, see stored_waits.py
                           reached <topic>          what `sent` would be without the wait for silent partitions

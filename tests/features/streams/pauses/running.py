@@ -119,6 +119,7 @@ class Trial:
     async def _serve(self, should_stop: asyncio.Event) -> None:
         feed = self._feed
         needs_order = self._program.mixes_partitions and feed.pace == "live"
+        needs_order |= self._program.name == "timer-key"  # otherwise it awaits no partition, as with a single one
         app = RedBroker(self._url, application_id=APPLICATION, strict_order=needs_order)
         results = self._program.declare(Builder(app, unit_ms=feed.unit_ms, grace_units=feed.grace, has_idle=feed.idle))
         results.to(OUTPUT)

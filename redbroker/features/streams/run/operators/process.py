@@ -43,7 +43,6 @@ class KeyContext:
     state         the state of this key; None at first. It can have any type that a topic can have. What the function
                   leaves here is stored; None deletes it
     timestamp_ms  the time of the record, or of the timer, in ms since 1970
-    now_ms        the stream time: the largest timestamp that the task has reached
     clock_ms      the time of the clock, which a test can move
 
     def count_visits(visit, ctx):
@@ -52,7 +51,18 @@ class KeyContext:
     visits.process(count_visits, store="visits")
     """
 
-    __slots__ = ("_headers", "_results", "clock_ms", "is_by_clock", "key", "now_ms", "state", "timer", "timestamp_ms")
+    __slots__ = (
+        "_headers",
+        "_results",
+        "_shared_ms",
+        "_task_ms",
+        "clock_ms",
+        "is_by_clock",
+        "key",
+        "state",
+        "timer",
+        "timestamp_ms",
+    )
 
     def __init__(self, results: list[Row], clock_ms: int = -1) -> None:
         self._results = results
@@ -62,8 +72,14 @@ class KeyContext:
         self.key: Any = None
         self.state: Any = None
         self.timestamp_ms = -1
-        self.now_ms = -1
+        self._task_ms = -1  # the stream time of the task, which decides whether results are late
+        self._shared_ms = -1  # that of the fastest task, if timers have fired by it
         self._headers: Headers = ()
+
+    @property
+    def now_ms(self) -> int:
+        """The stream time: the largest timestamp that the records have reached."""
+        return max(self._task_ms, self._shared_ms)
 
     @property
     def headers(self) -> Headers:
@@ -84,7 +100,7 @@ class KeyContext:
                     "Fix: pass 0 or more to ctx.set_timer, or timestamp_ms to ctx.forward"
                 )
             raise ValueError(f"timestamp_ms = {timestamp_ms} is wrong: it is a time in ms since 1970")
-        self._results.append((self.key, copy_if_mutable(value), time_ms, self._headers, self.now_ms))
+        self._results.append((self.key, copy_if_mutable(value), time_ms, self._headers, self._task_ms))
 
     def set_timer(self, due_ms: int, *, clock: bool = False) -> None:
         """Have `on_timer` called for this key when the stream time reaches `due_ms`.
@@ -122,7 +138,11 @@ class Process(Operator):
 
     Records without a key are skipped. Timers that are due at the time of a record are called before it. So the results
     do not depend on how records are split into batches.
+
+    shares_time   its timers also fire by the time of the fastest task: see `run/tasks/timer_watch.py`
     """
+
+    shares_time = False
 
     def __init__(
         self,
@@ -163,7 +183,8 @@ class Process(Operator):
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
         results: list[Row] = []
-        ctx = KeyContext(results, self._task.clock_ms)
+        ctx = self._create_context(results)
+        shared_ms = ctx._shared_ms
         function = self._function
         timers = self._timers
         for field, key, value, time_ms, headers, now_ms in zip(
@@ -182,8 +203,8 @@ class Process(Operator):
                 continue
             self._save_context(ctx, field, stored)
             # The function may have set a timer that is due already, for example for a late record.
-            if ctx.timer is not None and timers.next_due_ms <= due_ms:
-                while await self._call_timers(timers, due_ms, results, done_ms=due_ms):
+            if ctx.timer is not None and (timers.next_due_ms <= due_ms or timers.next_due_ms <= shared_ms):
+                while await self._call_timers(timers, max(due_ms, shared_ms), results, done_ms=due_ms):
                     pass
         await self.forward(Records.from_rows(results))
 
@@ -253,7 +274,7 @@ class Process(Operator):
         if is_by_clock:
             done_ms = self._time.now_ms
         await self._store.load([field for _, field in due_timers])
-        ctx = KeyContext(results, self._task.clock_ms)
+        ctx = self._create_context(results)
         for due_ms, field in islice(due_timers, DUE_MAX):  # the loop inserts later timers into the list
             if time.monotonic() >= self._next_turn_s:  # millions can be due, and each call can be slow
                 await asyncio.sleep(0)
@@ -312,6 +333,13 @@ class Process(Operator):
                 "stream time, which would never end. Fix: set a later time"
             )
 
+    def _create_context(self, results: list[Row]) -> KeyContext:
+        """Return a `ctx` for the calls of one batch, which adds what they forward to `results`."""
+        ctx = KeyContext(results, self._task.clock_ms)
+        if self.shares_time:
+            ctx._shared_ms = self._time.shared_ms
+        return ctx
+
     def _prepare_context(
         self, ctx: KeyContext, field: bytes, key: Any, time_ms: int, now_ms: int, headers: Headers
     ) -> bytes | None:
@@ -320,7 +348,7 @@ class Process(Operator):
         ctx.state = self._value.decode(stored)
         ctx.key = key
         ctx.timestamp_ms = time_ms
-        ctx.now_ms = now_ms
+        ctx._task_ms = now_ms
         ctx._headers = headers
         ctx.timer = None
         return stored

@@ -268,6 +268,8 @@ def _build_progress_fields(
     `next_due_ms` is None if no other task needs it.
     """
     fields: list[Any] = ["time", time.now_ms, "reached", time.reached_ms, "seen", time.seen_ms]
+    if time.shared_ms >= 0:
+        fields += "shared", time.shared_ms
     if cause := time.describe_cause(time.seen_ms):
         fields += "cause", f"{time.seen_ms} {cause}"
     if next_due_ms is not None:

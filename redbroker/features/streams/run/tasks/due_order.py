@@ -9,11 +9,12 @@ Where such results can meet, none is passed on before all that are due earlier. 
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import combinations
 from typing import TYPE_CHECKING
 
-from redbroker.features.streams.plan.timing import has_timers
+from redbroker.features.streams.plan.timing import has_due_work, has_timers
+from redbroker.features.streams.run.operators.process import Process
 from redbroker.features.streams.run.operators.sink import Sink, SinkByRecord
 
 if TYPE_CHECKING:
@@ -29,8 +30,10 @@ OTHER_TASKS = "other tasks"
 class DueOrder:
     """Finds the stream times at which a task must stop, so that its holders take turns.
 
-    has_steps     whether the results of any holders can meet
-    independent   the holders whose results meet no delayed ones. They need not take part in the steps
+    has_steps        whether the results of any holders can meet
+    independent      the holders whose results meet no delayed ones. They need not take part in the steps
+    free_timers      those whose timers can fire ahead of the stream time, because they meet no window, join or `ttl`
+    are_steps_free   whether only such holders take turns
     """
 
     def __init__(self, operators: Mapping[Node, Operator], delays: Mapping[Operator, int]) -> None:
@@ -54,6 +57,13 @@ class DueOrder:
         self._single = {operators[holder] for holder in single}
         self.has_steps = bool(meeting)
         self.independent = {operators[holder] for holder in holders if holder not in meeting}
+        free = {holder for holder in holders if _is_free(holder, ways[holder])}
+        if not meeting <= free:  # the steps are for all of them
+            free -= meeting
+        self.free_timers = [
+            operator for node, operator in operators.items() if node in free and isinstance(operator, Process)
+        ]
+        self.are_steps_free = meeting <= free
         ordered = [holder for holder in holders if holder in meeting or (has_timers(holder) and _needs_order(holder))]
         self._bypassed = {
             source: [operators[holder] for holder in ordered if not _causes_results(source, holder)]
@@ -85,6 +95,12 @@ class DueOrder:
 def _needs_order(holder: Node) -> bool:
     """Return False for a store with `ttl` whose rows may expire after a batch: see `plan/layout/expiry_order.py`."""
     return holder.is_timed or not holder.arguments.get("ttl")
+
+
+def _is_free(holder: Node, reached: Iterable[Node | str]) -> bool:
+    """Return whether a holder is a `process`, and only other timers depend on the time among the nodes behind it."""
+    timed_nodes = [node for node in reached if not isinstance(node, str) and has_due_work(node)]
+    return all(node.operation == "process" for node in [holder, *timed_nodes])
 
 
 def _count_ways(holder: Node, operators: Mapping[Node, Operator]) -> Counter[Node | str]:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from redbroker.features.streams.run.context import TaskContext
     from redbroker.features.streams.run.key_examples import KeyExamples
     from redbroker.features.streams.run.operator import Operator
+    from redbroker.features.streams.run.operators.process import Process as ProcessOperator
     from redbroker.features.streams.run.tasks.left_out import LeftOut
     from redbroker.features.streams.state.records import Records
 
@@ -67,6 +68,7 @@ class Pipeline:
         has_own_time = not all(source.is_awaited for source in subtopology.sources)
         self.held_results = HeldResults(operators, self._delays, has_own_time=has_own_time)
         self.due_order = DueOrder(operators, self._delays)
+        self._shared_timers: Collection[ProcessOperator] = ()
         task.left_out.install_guards(operators)
         self.sources = {source.topic: operators[source.node] for source in subtopology.sources}
         has_timed_expiries = any(node.is_timed and node.arguments.get("ttl") for node in operators)
@@ -103,9 +105,22 @@ class Pipeline:
         """Return the part of the task's state that keeps the closed windows of these operators closed."""
         return Graces(self._operators, self._delays, self._task.time, task_key, get_commit_number)
 
+    def share_timers(self) -> None:
+        """Let the timers that meet no window, join or `ttl` fire by the time of the fastest task (`timer_watch.py`)."""
+        self._shared_timers = self.due_order.free_timers
+        for operator in self._shared_timers:
+            operator.shares_time = True
+
+    @property
+    def next_shared_timer_ms(self) -> float:
+        """The time before which none of these timers is due."""
+        return min((operator.next_due_ms for operator in self._shared_timers), default=math.inf)
+
     @property
     def next_due_ms(self) -> float:
         """The stream time before which no operator has work."""
+        if self._task.time.sharing_ms >= 0:
+            return -math.inf
         return min(operator.next_due_ms + delay for operator, delay in self._delays.items())
 
     @property
@@ -123,10 +138,11 @@ class Pipeline:
         """
         batch = self._task.batch
         result_limit = batch.result_count + STEP_RESULTS_MAX if self.due_order.has_steps else math.inf
+        timers_ms = max(now_ms, self._task.time.sharing_ms)
         for _ in range(STEPS_MAX):
-            step_ms = self.due_order.find_step_ms(now_ms)
+            step_ms = self.due_order.find_step_ms(timers_ms if self.due_order.are_steps_free else now_ms)
             if step_ms is None:
-                return await self._take_last_step(now_ms, left_out)
+                return await self._take_last_step(now_ms, timers_ms, left_out)
             if await self._take_step(step_ms, left_out) or batch.result_count >= result_limit:
                 break
         await asyncio.sleep(0)  # within a batch no commit follows, and the event loop must send heartbeats
@@ -147,16 +163,21 @@ class Pipeline:
                 return True
         return False
 
-    async def _take_last_step(self, now_ms: int, left_out: LeftOut | None) -> bool:
-        """Do the rest of what is due, also by the clock. Return True as soon as an operator may have more to do."""
+    async def _take_last_step(self, now_ms: int, timers_ms: int, left_out: LeftOut | None) -> bool:
+        """Do the rest of what is due, also by the clock. Return True as soon as an operator may have more to do.
+
+        The timers that go by the time of the fastest task are due up to `timers_ms`.
+        """
         for operator, delay in self._delays.items():  # in the order of the topology
-            if operator.next_due_ms > now_ms - delay and operator.next_due_clock_ms > self._task.clock_ms:
+            watermark_ms = timers_ms if operator in self._shared_timers else now_ms - delay
+            if operator.next_due_ms > watermark_ms and operator.next_due_clock_ms > self._task.clock_ms:
                 continue
             with nullcontext() if left_out is None else left_out.guard_temporarily(operator):
-                has_more = await operator.advance(now_ms - delay)
+                has_more = await operator.advance(watermark_ms)
                 has_more |= await operator.advance_by_clock()
             if has_more:
                 return True
+        self._task.time.finish_sharing()
         return False
 
 

@@ -119,6 +119,7 @@ class Task:
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
         self._has_lost_commits = False
+        self._fastest_ms = -1  # see `share_time`; -1 once `run` has taken it
         self._awaited: dict[int, Partition | None] = {}  # by the length of the wait
 
     def __repr__(self) -> str:
@@ -150,6 +151,11 @@ class Task:
     def next_result_ms(self) -> float:
         """The stream time before which none of the results that it holds back is due; infinite if it has none."""
         return self._pipeline.held_results.next_result_ms
+
+    @property
+    def next_shared_timer_ms(self) -> float:
+        """The time before which none of the timers is due that go by the fastest task; infinite if it has none."""
+        return self._pipeline.next_shared_timer_ms
 
     @property
     def inputs(self) -> Inputs:
@@ -253,6 +259,8 @@ class Task:
         self._state_parts[b"examples"] = examples
         pipeline = Pipeline(self.subtopology, context, self._overtakable, examples)
         self._pipeline = pipeline
+        if self.waits.shares_time:
+            pipeline.share_timers()
         graces = pipeline.create_graces(self.keys.task, lambda: self.commits.number)
         await graces.restore(self.subtopology, fields)
         context.state.accept()  # what the operators have changed for a longer grace
@@ -436,6 +444,11 @@ class Task:
         """Let the task look whether it has work now."""
         self._waiter.wake()
 
+    def share_time(self, fastest_ms: int) -> None:
+        """Let the timers fire up to the time of the fastest task, as soon as the current batch is done."""
+        self._fastest_ms = fastest_ms
+        self.wake()
+
     def report_wait(self, wait_ms: int, awaited: Partition | None) -> None:
         """Note which partition the task awaits for `wait_ms`, and commit if other processes cannot know its state."""
         self._awaited[wait_ms] = awaited
@@ -477,6 +490,9 @@ class Task:
             for _ in context.inputs.by_topic:  # during the request, a topic that had no records can get some
                 if context.inputs.needs_ends:
                     await self._waiter.confirm_ends()
+            if self._fastest_ms >= 0:
+                context.time.sharing_ms = self._fastest_ms
+                self._fastest_ms = -1
             max_count = context.batch.max_records
             processed_count = 0
             began_s = time.monotonic()

@@ -255,7 +255,7 @@ async def test_an_idle_app_asks_for_no_ends(app: RedBroker, monkeypatch: pytest.
 
 
 def make_alerting_app(url: str, alerts: list[int]) -> RedBroker:
-    app = RedBroker(url, application_id="alerts")
+    app = RedBroker(url, application_id="alerts", strict_order=True)  # so that its timers await silent partitions
     app.stream("events", partitions=2).process(restart_timer, on_timer=report_silence).peek(alerts.append)
     return app
 
