@@ -325,7 +325,7 @@ class Stream(Flow[K, V]):
 
         on_timer   `on_timer(key, ctx)` is called when a timer of `ctx.set_timer` is due
         store      the name of the state, for `app.query`
-        idle       how long a silent partition is awaited. If all are silent for so long, the stream time goes on
+        idle       how long timers await a silent partition. If all are silent for so long, the stream time goes on
                    with the clock, so that the last timers come
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, if `idle` is wrong, or
@@ -988,7 +988,7 @@ class Grouped(Flow[K, V]):
 
         on_timer   `on_timer(key, ctx)` is called when a timer of `ctx.set_timer` is due
         store      the name of the state, for `app.query`
-        idle       how long a silent partition is awaited. If all are silent for so long, the stream time goes on
+        idle       how long timers await a silent partition. If all are silent for so long, the stream time goes on
                    with the clock, so that the last timers come
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, if `idle` is wrong, or

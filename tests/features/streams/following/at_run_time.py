@@ -264,7 +264,7 @@ def expires_on_arrival(app: RedBroker, is_fixed: bool) -> list[Step]:
 
 @follows(order_check.OUT_OF_ORDER, [["a"], ["d"]], settings={"strict_order": True})
 def holds_result_in_quiet_partition(app: RedBroker, is_fixed: bool) -> list[Step]:
-    reminders = app.stream("in", partitions=2).process(remind_of_big, on_timer=forward_key)
+    reminders = app.stream("in", partitions=2).process(remind_of_big, on_timer=forward_key, idle="1h")
     reminders.select_key(lambda value: "all").to_table().to_stream().to("out")
     return [Send("in", "a", 2), Send("in", "d", 2, 20), Send("in", "d", 1, 60), Send("in", "a", 1, 70)]
 
