@@ -40,5 +40,5 @@ class Finding:
         if self.fix:
             description += f" Fix: {self.fix}"
         if self.fix.startswith("CONFIG SET"):
-            description += " (then CONFIG REWRITE to keep it)"
+            description += " (to keep it after a restart: CONFIG REWRITE, or add it to the server's command line)"
         return description

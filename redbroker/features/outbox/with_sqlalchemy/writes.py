@@ -22,7 +22,8 @@ HAS_COMMITTED = "_redbroker_has_committed"
 """An attribute that we add to a session or connection at its first commit."""
 BESIDE_HANDLER = (
     "Code under a handler with inbox= writes in a session or connection of its own, so each attempt would write again."
-    " Fix: pass ctx.db to that code. For changes that must stay if the handler fails, use a second engine."
+    " Fix: pass ctx.db to that code. For changes that must stay if the handler fails, use a second engine. With"
+    " SQLite, that needs another file, because the handler locks this one."
 )
 READ_CHANGED_TABLES = """SELECT 1 FROM pg_locks JOIN pg_class ON pg_class.oid = relation
     WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
