@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.dead_letters.letters import DeadLetter
 
+HIDDEN_GROUP = "a group that you may not describe"
+
 
 class InboxLimits:
     """Asks only once for each topic how long the inboxes of its groups remember an event."""
@@ -50,4 +52,6 @@ class InboxLimits:
         for row in report["declarations"]:
             if keep_ms := row.get("inbox_ms"):
                 limits[row["group"]] = min(keep_ms, limits.get(row["group"], keep_ms))
+        if hidden_keep_ms := report.get("hidden_inbox_ms"):
+            limits[HIDDEN_GROUP] = hidden_keep_ms
         return limits

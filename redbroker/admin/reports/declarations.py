@@ -79,6 +79,8 @@ class DeclarationsReport(TypedDict):
     undeclared: list[UndeclaredRow]
     sees_all_groups: bool
     """False if the reader may describe only some groups, whether or not others exist."""
+    hidden_inbox_ms: NotRequired[int]
+    """The shortest `inbox_ms` of the groups that read these topics, and that the reader may not describe, if any."""
 
 
 class Version(NamedTuple):
@@ -118,29 +120,36 @@ async def load_declarations(engine: Engine, extensions: ReportExtensions, reques
     all_facts = await load_service_facts(engine, extensions)
     facts = all_facts.select(request.sees_topic, request.sees_group)
     topics = sorted(facts.topics.intersection(request.options.get("topics", "").split(",")))
-    versions = Versions(facts, await load_manifests(engine.activity), await load_sends(engine.activity))
+    manifests = await load_manifests(engine.activity)
+    versions = Versions(facts, manifests, await load_sends(engine.activity))
+    hidden_groups = all_facts.groups.keys() - facts.groups.keys()
+    all_versions = Versions(all_facts, manifests, sends=())
     former_names = {(rename["old"], rename["topic"]) for rename in await engine.load_renames()}
     uses: list[Use] = []
+    hidden_uses: list[Use] = []
     for name in topics:
         topic = engine.topics.get(name)
         created_ms = topic.created_ms if topic else facts.now_ms
         uses += [Use(name, "", version) for version in versions.list_senders(name, created_ms)]
         for group in sorted(facts.groups):
-            is_renamed = (group, name) in former_names
-            readers = versions.list_readers(name, group, created_ms)
-            uses += [Use(name, group, version) for version in readers if version.is_running or not is_renamed]
+            uses += versions.list_reads(name, group, created_ms, is_renamed=(group, name) in former_names)
+        for group in hidden_groups:
+            hidden_uses += all_versions.list_reads(name, group, created_ms, is_renamed=(group, name) in former_names)
         uses += [Use(name, group, Version("", 0, False, reason=UNREADABLE)) for group in facts.unreadable_groups]
     idle_uses = [Use(name, "", version) for name in topics for version in versions.list_idle_senders(name, uses)]
     idle_rows = await _load_rows(engine, idle_uses)
     for row in idle_rows:
         row["evidence"] = ""
-    return {
+    report: DeclarationsReport = {
         "topics": topics,
         "declarations": await _load_rows(engine, uses),
         "idle_senders": idle_rows,
         "undeclared": _list_undeclared(uses),
         "sees_all_groups": request.sees_group("*") and len(facts.groups) == len(all_facts.groups),
     }
+    if hidden_keeps_ms := [entry.inbox_ms for _, _, entry in _iterate_entries(hidden_uses) if entry.inbox_ms]:
+        report["hidden_inbox_ms"] = min(hidden_keeps_ms)
+    return report
 
 
 class Versions:
@@ -160,6 +169,11 @@ class Versions:
             seen_ms = max([stored.time_ms, *(seen.time_ms for seen in reports)])
             is_running = any(map(facts.is_running, reports))
             self._declared.append(Version(stored.manifest.service, seen_ms, is_running, stored))
+
+    def list_reads(self, topic: str, group: str, created_ms: int, *, is_renamed: bool) -> list[Use]:
+        """Return a use for each of `list_readers`. Under a former name of a group, only running versions count."""
+        readers = self.list_readers(topic, group, created_ms)
+        return [Use(topic, group, version) for version in readers if version.is_running or not is_renamed]
 
     def list_readers(self, topic: str, name: str, created_ms: int) -> list[Version]:
         """Return the versions of services that read a topic in the group `name`: those that run, or else the last.

@@ -219,20 +219,26 @@ class Inbox:
         """Return what deletes the rows that are older than `keep` regularly, until cancelled."""
         from redbroker.features.outbox.inbox_cleaner import InboxCleaner  # a process that only sends needs none
 
-        subscriptions = [
-            subscription
-            for subscription in self._declared.subscriptions
-            if subscription.options["inbox"] in (self, None)  # without the option, its handler may call `is_new`
-        ]
-        return InboxCleaner(connection, self._database, self._keep_ms, subscriptions, self._list_row_ids).run()
+        keep_ms = min(inbox._keep_ms for inbox in self._declared.inboxes)
+        return InboxCleaner(connection.engine, self._declared, self._database, keep_ms, self._list_row_ids).run()
 
-    def _list_row_ids(self, subscription: Subscription, record: ConsumerRecord) -> list[str]:
-        """Return the ids of all rows by which this inbox may recognise a stored record."""
-        topic = subscription.topic.name
-        event = Context(record, find_earlier_attempts(record, topic), subscription.group, self._declared.sender.send)
-        event._topic = topic
-        earlier_ids, _ = self._make_earlier_row_ids(event)
-        return [self._make_row_id(_identify(event, self._declared)), *earlier_ids]
+    def _list_row_ids(self, subscription: Subscription | None, record: ConsumerRecord) -> set[str]:
+        """Return the ids of all rows by which an inbox of this app may recognise a stored record, or else a job."""
+        event: Context | Job
+        if subscription is None:
+            event = Job(record, attempt=1)
+        else:
+            topic = subscription.topic.name
+            event = Context(
+                record, find_earlier_attempts(record, topic), subscription.group, self._declared.sender.send
+            )
+            event._topic = topic
+        identity = _identify(event, self._declared)
+        row_ids = {_hash(identity)}
+        for inbox in self._declared.inboxes:
+            earlier_ids, _ = inbox._make_earlier_row_ids(event)
+            row_ids.update([inbox._make_row_id(identity), *earlier_ids])
+        return row_ids
 
 
 class PendingResult:
