@@ -62,7 +62,11 @@ def _describe_dead_letters(facts: ServiceFacts, rows: Sequence[DeadLetterRow], l
             fingerprint += " soon"  # a last reminder
     remedy = "See why, and retry or dismiss them."
     if consumers := sorted(name for name, group in facts.groups.items() if topic in group.lags):
-        remedy = f"If they are left to {join_names('group', consumers)}, dismiss this problem with --always. {remedy}"
+        advice = "dismiss this problem with --always"
+        if len(expiring_rows) < len(rows):  # to read them does not close them, so they would fill Redis unseen
+            limit = format_command("topic config", topic, options=["--set", "retention.ms=31d"])
+            advice += f", and let them expire with `{limit}`"
+        remedy = f"If they are left to {join_names('group', consumers)}, {advice}. {remedy}"
     return build_problem(
         "dead_letters",
         "warning",

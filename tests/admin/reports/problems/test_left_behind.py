@@ -110,6 +110,7 @@ async def test_dead_letters_that_a_group_consumes_can_be_accepted_for_always(con
     await connection.engine.offsets.commit("tickets", [Commit("parked", 0, 2)])
     [problem] = await find(connection)
     assert "left to group tickets, dismiss this problem with --always" in problem["remedy"]
+    assert "--set retention.ms=31d" in problem["remedy"]
     await accept(connection, problem, always=True)
     await bury(connection, "parked", "shop")
     assert await find(connection) == []
