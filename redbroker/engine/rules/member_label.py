@@ -9,8 +9,11 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 NAME_CHARACTERS_MAX = 200
-RANDOM_WORD = re.compile(r"[0-9a-f]{8,}|(?=.*[0-9])[0-9a-f]{6,}|(?=.{8})(.*[0-9][a-z]){2}.*")
-"""A word of a UUID, a token or a timestamp."""
+DATE = re.compile(r"20[0-9]{2}(0[1-9]|1[0-2])[0-3][0-9]")
+UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
+HEX_TOKEN = re.compile(r"(?=.*[0-9])(?=.*[a-f])[0-9a-f]{8,}")
+POD_SUFFIX = re.compile(r"-[bcdfghj-np-tv-xz24-9]{8,10}-[bcdfghj-np-tv-xz24-9]{5}(?![a-z0-9])")
+"""Kubernetes ends the name of a Deployment's pod with two random words. They have no vowels."""
 
 
 class MemberLabel(NamedTuple):
@@ -40,10 +43,15 @@ def shorten_name(name: str) -> str:
 
 
 def is_generated(group: str, *, pid: int) -> bool:
-    """Return whether the name of a group seems to be made for one process: it has a random word, or the process id."""
-    words = re.findall(r"[a-z0-9]+", group.lower())
+    """Return whether the name of a group is made for one process: it has a UUID, a token, a pod's suffix or the pid.
+
+    Such a group owes nothing, so a wrong True loses work. A number, a date or a version may be a person's choice.
+    """
+    name = group.lower()
+    words = re.findall(r"[a-z0-9]+", name)
     has_pid = pid >= 100 and str(pid) in words  # a smaller one, as in a container, may as well be a version
-    return has_pid or any(map(RANDOM_WORD.fullmatch, words))
+    has_token = any(HEX_TOKEN.fullmatch(word) and not DATE.search(word) for word in words)
+    return has_pid or has_token or bool(UUID.search(name) or POD_SUFFIX.search(name))
 
 
 def label_to_json(label: MemberLabel, member_id: str) -> list[Any]:

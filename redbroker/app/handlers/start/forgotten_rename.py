@@ -9,11 +9,14 @@ from redbroker.app.handlers.reports import load_names
 from redbroker.app.handlers.subscription import DECLARED_GROUPS, Subscription
 from redbroker.base.client_names import UNNAMED
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.rules.member_label import is_generated
+from redbroker.engine.rules.member_label import DATE, is_generated
 
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.rules.member_label import MemberLabel
+
+RANDOM_WORD = re.compile(r"[0-9a-f]{8,}|(?=.*[0-9])[0-9a-f]{6,}|(?=.{8})(.*[0-9][a-z]){2}.*")
+"""What may be a word of a UUID, a token or a timestamp. It is wide, so that no process is refused by chance."""
 
 
 async def refuse_forgotten_rename(engine: ClientEngine, subscription: Subscription, label: MemberLabel) -> None:
@@ -50,7 +53,8 @@ async def _load_dropped_names(engine: ClientEngine, subscription: Subscription, 
     process_prefixes = tuple(prefix for prefix in prefixes if prefix)
     dropped_names = []
     for name in await _load_namesakes(engine, subscription, service=label.service, handler=""):
-        is_of_process = name.startswith(process_prefixes) or is_generated(name, pid=label.pid)
+        own_prefix = find_process_prefix(name, host=label.host, pid=label.pid)
+        is_of_process = own_prefix is not None or name.startswith(process_prefixes)
         if name not in declared_names and not is_of_process:
             dropped_names.append(name)
     return dropped_names
@@ -78,12 +82,17 @@ def find_process_prefix(group: str, *, host: str, pid: int) -> str | None:
     Such a name seems to be made for one process, and those of the other processes begin in the same way.
     """
     words = re.finditer(r"[A-Za-z0-9]+", group)
-    starts = [word.start() for word in words if is_generated(word[0], pid=pid)]
+    starts = [word.start() for word in words if _may_be_random(word[0].lower(), pid=pid)]
     short_host = host.partition(".")[0]
     is_one_of_many = re.search(r"[0-9]", short_host) is not None  # the host `billing` may be named after its service
     if is_one_of_many and short_host in group:
         starts.append(group.index(short_host))
     return group[: min(starts)] if starts else None
+
+
+def _may_be_random(word: str, *, pid: int) -> bool:
+    """Return whether a word of a name may differ for each process. A date alone is a person's choice."""
+    return not DATE.fullmatch(word) and (is_generated(word, pid=pid) or RANDOM_WORD.fullmatch(word) is not None)
 
 
 def _describe_refusal(subscription: Subscription, reader: str, old_names: list[str]) -> str:

@@ -88,7 +88,13 @@ async def test_a_renamed_group_is_refused_at_each_start_and_the_advice_repeats_n
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("old", "new"),
-    [("books-v1", "books-v2"), ("books-1", "books-2"), ("books", "books-20270109"), ("accounting", "books")],
+    [
+        ("books-v1", "books-v2"),
+        ("books-1", "books-2"),
+        ("books-20240101", "books-20270109"),
+        ("books", "books-20270109"),
+        ("accounting", "books"),
+    ],
 )
 async def test_a_rebuild_starts_once_it_says_so(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, old: str, new: str
@@ -154,6 +160,7 @@ async def test_a_group_without_stored_handlers_is_known_by_its_members(
         (["a"], ["b"], {"auto_offset_reset": "latest"}),
         (["cache-web-0"], ["cache-web-1"], {}),
         (["cache-UUID"], ["cache-UUID"], {}),
+        (["cache-3f2a9c1b"], ["cache-73129045"], {}),
     ],
 )
 async def test_a_correct_program_starts(
