@@ -97,7 +97,7 @@ def _places(modules: int) -> list[tuple[Any, str]]:
         for name, value in list(vars(module).items()):
             if id(value) in VIRTUAL or (time, name) in _found:
                 _found[module, name] = None  # by its name: a test may have replaced it for now
-            elif isinstance(value, type) and (init := vars(value).get("__init__")):
+            elif issubclass(type(value), type) and (init := vars(value).get("__init__")):  # not by a lazy `__class__`
                 for place in ("__defaults__", "__kwdefaults__"):
                     if _replaced(defaults := getattr(init, place, None)) is not defaults:
                         _found[init, place] = None
