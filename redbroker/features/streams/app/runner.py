@@ -476,10 +476,11 @@ class StreamRunner(Runner, RebalanceListener):
 
     async def _watch_timers(self) -> None:
         """Let the timers fire that the records of other partitions have made due. Runs until cancelled."""
-        while True:
-            await sleep_to_tick(TIMER_LOOK_S)
-            with contextlib.suppress(KafkaError):  # the next round tries again
-                await self._timer_watch.refresh(list(self.tasks.values()), sending_s=SENDING_S)
+
+        async def look() -> None:
+            await self._timer_watch.refresh(list(self.tasks.values()), sending_s=SENDING_S)
+
+        await repeat(f"The check of the timers of {self.application_id}", look, TIMER_LOOK_S)
 
     async def _commit_regularly(self) -> None:
         """Commit the offsets of all tasks to the consumer group every `COMMIT_S`, until cancelled.

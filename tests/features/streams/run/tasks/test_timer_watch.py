@@ -146,7 +146,7 @@ WAITING_SHAPES: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("shape", WAITING_SHAPES)
-async def test_a_timer_awaits_its_partition_if_it_is_told_to_or_tied_to_windows(shape: str) -> None:
+async def test_a_timer_awaits_its_partition_with_an_option_or_among_windows(shape: str) -> None:
     app = RedBroker(application_id="test", strict_order=shape == "strict_order")
     WAITING_SHAPES[shape](app.stream("events", partitions=2)).to("alerts")
     async with app.test() as t:
