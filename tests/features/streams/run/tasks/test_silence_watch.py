@@ -229,9 +229,8 @@ async def test_a_partition_with_an_open_transaction_is_not_quiet(app: RedBroker)
     async with app.test() as t, Producer(storage=t._connection, transactional_id="slow") as producer:
         start_ms = t.clock.now_ms() - 24 * HOUR_MS
         await t.send("events", 1, key=QUIET, timestamp_ms=start_ms)
-        async with producer.transaction():
-            await producer.send("events", b"1", key=QUIET.encode(), timestamp_ms=start_ms + 1)
-            await producer.flush()
+        async with producer.transaction() as transaction:
+            await transaction.send("events", b"1", key=QUIET.encode(), timestamp_ms=start_ms + 1)
             await t.send("events", 0, key=BUSY, timestamp_ms=start_ms + HOUR_MS)
             await t.advance(10)
             await t.advance(10)

@@ -198,12 +198,11 @@ async def test_a_timer_waits_for_the_records_that_its_partition_has_stored(valke
     app = make_app(valkey.url, alerts, bad_values)
     async with app, Producer(storage=valkey.url, transactional_id="slow") as producer:
         await app.send("events", "ok", key=QUIET, timestamp_ms=0)
-        async with producer.transaction():
+        async with producer.transaction() as transaction:
             if obstacle == "failure":
                 await app.send("events", "failure", key=QUIET, timestamp_ms=2 * MINUTE_MS)
             else:
-                await producer.send("events", b"ok", key=QUIET.encode(), timestamp_ms=2 * MINUTE_MS)
-                await producer.flush()
+                await transaction.send("events", b"ok", key=QUIET.encode(), timestamp_ms=2 * MINUTE_MS)
             await app.send("events", "ok", key=BUSY, timestamp_ms=4 * MINUTE_MS)
             await asyncio.sleep(PATIENCE_S)
         bad_values.clear()
