@@ -194,7 +194,7 @@ class Process(Operator):
             if timers.next_due_ms <= due_ms:
                 while await self._call_timers(timers, due_ms, results):
                     pass
-            if self._time.complete_ms < now_ms:
+            if due_ms < now_ms:
                 await self._call_own_timers(field, now_ms, results)
             stored = self._prepare_context(ctx, field, key, time_ms, now_ms, headers)
             if value is not None:
@@ -209,12 +209,12 @@ class Process(Operator):
         await self.forward(Records.from_rows(results))
 
     async def _call_own_timers(self, field: bytes, now_ms: int, results: list[Row]) -> None:
-        """Call the timers of one key that are due before its record, while those of other keys wait for a partition.
+        """Call the timers of one key that are due before its record, while those of other keys still wait.
 
-        Otherwise the record could replace a timer that would have come first in a replay.
+        Those wait for a partition, or for earlier results from any topic of the task. The record does not wait, so it
+        could replace a timer that must come first.
         """
-        reached_ms = self._time.cap_reached_time(now_ms)
-        while due_timers := await self._timers.pop_if_due(field, reached_ms):
+        while due_timers := await self._timers.pop_if_due(field, now_ms):
             await self._call_popped(self._timers, due_timers, results, done_ms=self._time.now_ms)
 
     def _offer_tombstone(self, key: Any, ctx: KeyContext, results: list[Row]) -> bool:

@@ -46,6 +46,32 @@ async def test_a_timer_runs_before_the_next_record(app: RedBroker, together: boo
     assert found == [{"count": 3, "at": 110, "now": 110}, {"count": 2, "at": 120, "now": 120}]
 
 
+@pytest.mark.parametrize("held", ["expiry", "no partner"])
+async def test_a_timer_runs_before_its_record_while_another_branch_waits_for_a_result(
+    app: RedBroker, held: str
+) -> None:
+    numbers = app.stream("in", partitions=1)
+    numbers.process(count, on_timer=end).map(lambda result: result["count"]).to("out")
+    # The other branch gets a result through an internal topic. It is earlier than the timer, and sent after the record.
+    if held == "expiry":
+        sizes = app.table("other", partitions=1, ttl="5ms").group_by(lambda value: "all").count()
+        sizes.join(app.table("in", partitions=1), lambda size, number: size).to("joined")
+    else:
+        partners = app.stream("partners", partitions=1)
+        pairs = app.stream("other", partitions=1).join(partners, lambda *_: 1, within="50ms", grace="0s", how="left")
+        merged = pairs.select_key(lambda value: "all").repartition().merge(numbers)
+        merged.group_by_key().windowed_by(tumbling("10ms", grace="0s")).count().to("counts")
+    async with app.test() as t:
+        async with t.backlog():
+            for time_ms in 100, 109, 120, 300:
+                await t.send("in", 1, key="a", timestamp_ms=time_ms)
+            for key, time_ms in ("b", 100), ("c", 130), ("d", 300):
+                await t.send("other", 1, key=key, timestamp_ms=time_ms)
+            if held == "no partner":
+                await t.send("partners", 1, key="c", timestamp_ms=131)
+        assert await values(app, "out") == [2, 1]
+
+
 async def test_state_can_be_deleted_and_a_timer_cancelled(app: RedBroker) -> None:
     app.stream("in", partitions=1).process(count, on_timer=end, store="counts").to("out")
     async with app.test() as t:
