@@ -196,7 +196,9 @@ class Versions:
             if member.kind == "kafka":
                 versions.append(Version(member.service, self._facts.now_ms, True, reason=KAFKA_CLIENT))
         current_versions = _select_current(versions, created_ms)
-        if current_versions or not (members or is_queue or topic in group.lags):
+        # A stopped handler also has a lag in a new topic with the name of one that it has read. That does not count.
+        has_read_earlier_topic = bool(versions) and not (members or is_queue)
+        if current_versions or has_read_earlier_topic or not (members or is_queue or topic in group.lags):
             return current_versions
         return [Version(group.last_services.get(topic, ""), 0, bool(members), reason=NEVER_DECLARED_CODE)]
 

@@ -395,8 +395,10 @@ def test_delayed_events_are_decoded_up_to_the_limit(services: Services) -> None:
     assert "can read 601 waiting records" in services.require_safe("shop", accepting)
     output = services.require_break("shop", write_deadlines("hold_id: int"))
     assert "cannot read 1 of 601 waiting records\n    A delayed event fails" in output
-    assert '"hold": 7' in output
-    assert '"hold": 7' in services.require_break("shop", write_deadlines("hold_id: int = 0"))
+    assert '"hold": 7' not in output
+    for fields in ("hold_id: int", "hold_id: int = 0"):
+        assert '"hold": 7' in services.check("shop", write_deadlines(fields), "--show-values").out
+    assert "hold" in services.require_break("shop", write_deadlines("hold_id: int = 0"))
 
     limited = services.check("shop", write_deadlines("hold_id: int"), "--records", "600", "--strict")
     assert (limited.code, "0 breaking" in limited.out, "Raise --records" in limited.out) == (3, True, True)

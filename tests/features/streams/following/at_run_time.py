@@ -139,7 +139,7 @@ def queries_removed_store(app: RedBroker, is_fixed: bool) -> list[Step]:
 # --- keys --------------------------------------------------------------------------------------------------------
 
 
-@follows(key_forms.EQUAL_KEYS_DIFFER, [2, 3], notices=CHANGED)
+@follows(key_forms.EQUAL_KEYS_DIFFER, [1, 2, 3, 4], notices=CHANGED)
 def groups_by_int_and_float(app: RedBroker, is_fixed: bool) -> list[Step]:
     key = (lambda value: int(value)) if is_fixed else (lambda value: value)
     app.stream("in").group_by(key).count().to_stream().to("out")
