@@ -50,6 +50,13 @@ asyncio.run(main())
 """
 
 
+@pytest.fixture
+def valkey() -> Iterator[Server]:
+    """A server of its own. Another test may have made the session's a replica for a while, and Redis remembers that."""
+    with Server() as server:
+        yield server
+
+
 @pytest.fixture(autouse=True)
 def default_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.delenv("redbroker_storage_disposable")

@@ -1,6 +1,7 @@
 """The service runs as the Deployment in deploy/kubernetes/service says, with the variables that Kubernetes adds."""
 
 import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,12 @@ from tests.support.kubernetes import Namespace, read, service_links
 from tests.support.servers import Server, wait_until
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def valkey() -> Iterator[Server]:
+    with Server("--appendonly", "yes") as server:  # the pod has none of the test's variables
+        yield server
 
 
 def test_the_deployment_serves_probes_and_metrics(valkey: Server, tmp_path: Path) -> None:

@@ -43,6 +43,7 @@ def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
         "app/calls/django_connections.py": {"django"},
         "app/calls/sentry_scopes.py": {"sentry_sdk"},
         "app/commands/processes.py": {"watchfiles"},
+        "app/hosting/django_caches.py": {"django"},
         "app/hosting/django_setup.py": {"django"},
         "app/loading.py": {"django"},
         "base/logs.py": {"structlog"},

@@ -1,6 +1,7 @@
 """The start and `redbroker doctor` name what a Redis lacks, with advice that it allows. The rest is optional."""
 
 import asyncio
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -244,11 +245,11 @@ async def test_doctor_changes_no_data(valkey: Server) -> None:
     assert valkey.info("rdb_changes_since_last_save") == before
 
 
-async def test_without_config_the_advice_is_what_a_provider_allows() -> None:
+async def test_without_config_the_advice_is_what_a_provider_allows(caplog: pytest.LogCaptureFixture) -> None:
     options = ("--rename-command", "CONFIG", "", "--maxmemory-policy", "volatile-lru")
     with Server(*options) as master:
-        with pytest.raises(KafkaError, match=r"appendonly is no: .* provider's console"):
-            await Producer(master.url, storage_disposable=False).__aenter__()
+        async with Producer(master.url, storage_disposable=False):
+            assert re.search(r"appendonly is no: .* provider's console", caplog.text)
         with started([Server(*options, "--replicaof", f"127.0.0.1 {master.port}")]):
             in_step(master)
             async with Producer(master.url, storage_disposable=False):
