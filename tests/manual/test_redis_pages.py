@@ -146,7 +146,7 @@ def test_doctor_reports_the_risk_of_default_settings() -> None:
 
 def test_doctor_judges_each_eviction_policy_as_the_page_says() -> None:
     page = (GUIDES / "redis.md").read_text()
-    rows = re.findall(r"^\| `(noeviction|\w+-lru)`.* \| (?:a )?(\w+) \|$", page, re.M)
+    rows = re.findall(r"^\| `(noeviction|\w+-lru)`.* \| (?:a )?(\w+)(?:, [^|]*)? \|$", page, re.M)
     assert len(rows) == 3
     with Server() as server:
         for policy, verdict in rows:

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 load_apis()
 MESSAGES_EACH = quick_and_long(3, 12)
 BROKEN_MESSAGES_EACH = quick_and_long(6, 30)
-OWN_TAGS = (21058, 21059)
+OWN_TAGS = (21058, 21059, 21060)
 """RedBroker's own fields in heartbeats. Brokers skip a tag that they do not know, but kio raises."""
 KAFKA_PYTHON = [
     importlib.import_module(f"kafka.protocol.{name}") for name in ("admin", "consumer", "metadata", "producer", "sasl")

@@ -3,7 +3,7 @@
 import re
 from urllib.parse import parse_qs, urlsplit
 
-from django.conf import settings as django_settings
+from django import conf
 
 from redbroker.security.addresses import is_loopback
 from redbroker.settings.config import SettingsError
@@ -18,9 +18,9 @@ SHARED_DATABASE = (
 def check_caches(storage_url: str) -> None:
     """Raise `SettingsError` if a cache in Django's settings names the database of this URL."""
     database = _identify_database(storage_url)
-    if database is None or not django_settings.configured:
+    if database is None or not conf.settings.configured:
         return
-    for alias, cache in django_settings.CACHES.items():
+    for alias, cache in conf.settings.CACHES.items():
         location = cache.get("LOCATION", "")
         urls = location if isinstance(location, list | tuple) else re.split("[;,]", str(location))
         options = cache.get("OPTIONS") or {}

@@ -13,7 +13,7 @@ from redbroker.settings.config import SettingsError
 
 
 def set_cache(monkeypatch: pytest.MonkeyPatch, **cache: Any) -> None:
-    monkeypatch.setattr(django_caches, "django_settings", SimpleNamespace(configured=True, CACHES={"default": cache}))
+    monkeypatch.setattr(django_caches.conf, "settings", SimpleNamespace(configured=True, CACHES={"default": cache}))
 
 
 @pytest.mark.parametrize(
