@@ -47,6 +47,13 @@ EDITS = {
     'assert "the mail server" in names': 'assert t.failures and "the mail server" in names',
     # Upgrade step: the later records of a key wait behind a failed one, so they do not fail as well.
     '[*["OperationalError"] * 2, "ValueError"]': '["OperationalError", "ValueError"]',
+    # Upgrade step: Redis needs an append-only file. The pod has none of the variables of the tests.
+    '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")': (
+        '    valkey.command("CONFIG", "SET", "appendonly", "yes")\n'
+        '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")'
+    ),
+    # It compares today's docstring with the release's reference, and runs no program.
+    "[redbroker.Consumer, redbroker.Admin], ids=": "[redbroker.Admin], ids=",
     # Inner names that have changed.
     "from redbroker.app.earlier_attributes import ATTRIBUTES": "ATTRIBUTES = {}",
     "from redbroker.django_tasks.framework import tasks": "from django import tasks",
