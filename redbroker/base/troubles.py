@@ -28,6 +28,8 @@ HELD_TASK = "held task"
 """The cause of a task of a stream application that waits until its failed work succeeds."""
 LONG_CALL = "long_call"
 """The cause of a call that may hang, or may only be slow. It is listed, but needs no person."""
+OLD_TABLES = "old tables"
+"""The cause of protection that is missing until a database is migrated. The work itself goes on."""
 RETRIES = "retries"
 """The cause of work that has failed often, and waits in Redis for its next attempt."""
 
@@ -212,6 +214,10 @@ class Troubles:
         """Return for how long a trouble has lasted, or 0 if there is none."""
         entry = self._find(key)
         return 0.0 if entry is None else self._now_s() - entry.since_s
+
+    def list_keys(self, owner: Owner, cause: str) -> list[TroubleKey]:
+        """Return the keys of all parts of a trouble, in the order in which they have begun."""
+        return [key for key in self._entries.copy() if (key.owner, key.cause) == (owner, cause) and self._find(key)]
 
     def list_lasting(self) -> list[Trouble]:
         """Return what belongs on the list of problems, the oldest first. The parts of a trouble become one row."""

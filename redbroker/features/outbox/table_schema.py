@@ -21,7 +21,8 @@ from redbroker.features.outbox.dialects import execute, execute_in_driver, execu
 LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = 'redbroker_outbox'"""
 """Returns each schema that has an outbox, and whether it is the one that `search_path` finds."""
-OUTBOX_TABLES = "outbox|relay"
+OUTBOX_TABLES = "outbox|relay|sent"
+INBOX_TABLES = "inbox|groups"
 ON_SHARED_INBOX = " /* shared */"
 """A statement that ends with this uses the inbox beside the shared outbox, whatever `search_path` finds."""
 ENGINE_MAP_IS_IGNORED = (
@@ -61,7 +62,7 @@ class TableSchema:
         self._open_connection = open_connection
         self._translated_schema = translated_schema
         # A tenant's inbox needs no relay, and has the rows of what was handled. So `search_path` may choose it.
-        self._tables = f"{OUTBOX_TABLES}|inbox" if self._translated_schema else OUTBOX_TABLES
+        self._tables = f"{OUTBOX_TABLES}|{INBOX_TABLES if self._translated_schema else 'groups'}"
         self._layout = NO_SCHEMAS
         self._relay_context = contextvars.Context()
 
@@ -88,7 +89,7 @@ class TableSchema:
 
     def run_with[T](self, run: Execute[T], db: SqlConnection, sql: str, arguments: Sequence[Any]) -> T:
         """Add the schema to a statement, and pass it to a function with the parameters of `dialects.execute`."""
-        tables = "inbox" if sql.endswith(ON_SHARED_INBOX) else self._tables
+        tables = INBOX_TABLES if sql.endswith(ON_SHARED_INBOX) else self._tables
         if not names_table(sql, tables):
             return run(db, sql, arguments)
         schema = self.load_layout(db).shared_schema
