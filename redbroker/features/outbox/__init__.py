@@ -3,6 +3,7 @@
     outbox.py ──► events.py ──► a row in the user's transaction ──► relay.py: reader.py, dispatcher.py ──► the topic
 
 outbox.py, inbox.py                   `app.outbox(…)`, and `app.inbox(…)` with `is_new`; tables.py has their tables
+inbox_marks.py                        the one statement that marks events as handled
 handler_transaction.py                runs a handler with `inbox=`; transaction_sends.py stores what it sends
 other_writes.py, lost_events.py       slips: a write beside such a handler, and an event or send after the commit
 lock.py, ownership.py, handover.py    which relay may send which rows

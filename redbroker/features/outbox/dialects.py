@@ -1,6 +1,7 @@
 """Runs one statement on a synchronous connection of Django or SQLAlchemy, in the SQL of its database and driver.
 
-Statements have `?` for an argument, `IN ?` for a list, and `NOW_MS` for the time of the database.
+Statements have `?` for an argument, `IN ?` for a list, and `NOW_MS` for the time of the database. `STRINGS ?` is a
+table with the strings of a list in its column `value`.
 """
 
 import contextlib
@@ -14,9 +15,17 @@ from typing import Any
 from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.drivers import read_cursor
 
-DIALECTS = {  # the SQL for `NOW_MS`, and for `IN ?`
-    "postgresql": ("CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)", "= ANY(?)"),
-    "sqlite": ("CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)", "IN (SELECT value FROM json_each(?))"),
+DIALECTS = {
+    "postgresql": {
+        "NOW_MS": "CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)",
+        "IN ?": "= ANY(?)",
+        "STRINGS ?": "unnest(CAST(? AS text[])) AS strings (value)",
+    },
+    "sqlite": {
+        "NOW_MS": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
+        "IN ?": "IN (SELECT value FROM json_each(?))",
+        "STRINGS ?": "json_each(?)",
+    },
 }
 
 
@@ -64,10 +73,10 @@ def _translate_for(db: SqlConnection, sql: str, arguments: Sequence[Any]) -> tup
 
 @functools.lru_cache(maxsize=1_000)  # a statement can name the schema of any tenant
 def _translate(sql: str, dialect: str, parameter_style: str) -> str:
-    """Replace `NOW_MS`, `IN ?` and `?` by what this database and driver use. Raises ValueError for other databases."""
+    """Replace `?` and the words of `DIALECTS` for this database and driver. Raises ValueError for other databases."""
     check_dialect(dialect)
-    now_sql, in_list_sql = DIALECTS[dialect]
-    sql = sql.replace("NOW_MS", now_sql).replace("IN ?", in_list_sql)
+    for word, translation in DIALECTS[dialect].items():
+        sql = sql.replace(word, translation)
     placeholder = {"qmark": "?", "numeric_dollar": "${}"}.get(parameter_style, "%s")
     positions = itertools.count(1)
     return re.sub(r"\?", lambda _: placeholder.format(next(positions)), sql)

@@ -19,8 +19,9 @@ from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.sending.app_loop import AROUND_BLOCKING_CALL
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.callables import unwrap_layers
-from redbroker.features.outbox.connection import Execute, SqlConnection
+from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.dialects import execute_insert
+from redbroker.features.outbox.inbox_marks import InboxEvent, Mark, delete_marks, insert_marks
 from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
 from redbroker.features.outbox.transaction_guard import (
     begin_with_sentinel,
@@ -39,10 +40,12 @@ if TYPE_CHECKING:
 
 
 class InboxRows(Protocol):
-    """The part of `Inbox` that writes its rows. Here, `db` is always synchronous."""
+    """The part of `Inbox` that knows its rows."""
 
-    def _record_event(self, db: Any, event: Context, *, is_shared: bool, insert_row: Execute[bool] = ...) -> Any: ...
-    def _forget_event(self, db: Any, event: Context) -> None: ...
+    _keep_ms: int
+
+    def _make_mark(self, event: InboxEvent) -> Mark: ...
+    def _count_skip(self, event: InboxEvent, call: HandlerCall | None, *, calls_is_new: bool) -> None: ...
 
 
 class TransactionalHandler:
@@ -84,54 +87,72 @@ class TransactionalHandler:
 
     def _run_sync(self, value: Any, context: Any) -> object:
         outer_call = CURRENT_CALL.get()
+        marks = self._make_marks(context)
         with self._database.open_transaction(self._handler.name) as transaction:
-            if not self._begin(transaction, context):
-                return SKIPPED
-            with watch_transaction(transaction.connection, self._handler.name):
-                self._call_sync(transaction, value, context)
-                self._prepare_commit(transaction, context)
-            _check_not_abandoned(outer_call)
-        return None
+            new_marks = self._begin(transaction, marks)
+            if new_marks:
+                with watch_transaction(transaction.connection, self._handler.name):
+                    self._call_sync(transaction, value, context)
+                    self._prepare_commit(transaction, new_marks)
+                _check_not_abandoned(outer_call)
+        self._count_skips(marks, new_marks)
+        return None if new_marks else SKIPPED
 
     async def _run_async(self, value: Any, context: Any) -> object:
+        marks = self._make_marks(context)
         async with self._database.open_async_transaction() as transaction:
-            if not await transaction.run_sync(lambda: self._begin(transaction.sync, context)):
-                return SKIPPED
-            with watch_transaction(transaction.sync.connection, self._handler.name):
-                await self._call_async(transaction, value, context)
-                await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, context))
-        return None
+            new_marks = await transaction.run_sync(lambda: self._begin(transaction.sync, marks))
+            if new_marks:
+                with watch_transaction(transaction.sync.connection, self._handler.name):
+                    await self._call_async(transaction, value, context)
+                    await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, new_marks))
+        self._count_skips(marks, new_marks)
+        return None if new_marks else SKIPPED
 
-    def _begin(self, transaction: OpenTransaction, context: Context) -> bool:
-        """Return whether the event is new. If it is, set the sentinel of the transaction."""
+    def _make_marks(self, context: Any) -> list[Mark]:
+        """Return a mark for each event of a call."""
+        return [self._inbox._make_mark(context)]
+
+    def _begin(self, transaction: OpenTransaction, marks: Sequence[Mark]) -> list[Mark]:
+        """Mark events, and return the marks of the new ones. If there are any, set the sentinel of the transaction."""
         connection = transaction.connection
+        schema = self._database.schema
         has_sentinel = False
 
         def insert_row(row_connection: SqlConnection, sql: str, arguments: Sequence[Any]) -> bool:
             nonlocal has_sentinel
             # Without a shared schema, the application chooses the table. It may do so when a cursor is opened.
-            has_shared_schema = self._database.schema.load_layout(row_connection).shared_schema is not None
+            has_shared_schema = schema.load_layout(row_connection).shared_schema is not None
             has_sentinel = has_shared_schema and can_begin_with_sentinel(row_connection)
             run = begin_with_sentinel if has_sentinel else execute_insert
             return run(row_connection, sql, arguments)
 
-        if not self._inbox._record_event(transaction.db, context, is_shared=True, insert_row=insert_row):
+        self._database.call_in_transaction(transaction.db, lambda _: None)  # raises if each statement would commit
+        new_marks = insert_marks(schema, connection, marks, self._inbox._keep_ms, is_shared=True, insert_row=insert_row)
+        if not new_marks:
             if has_sentinel:
                 remove_sentinel(connection)
-            return False
+            return []
         if not sentinel_prevents_commit(connection):
-            self._inbox._forget_event(connection.unwrapped, context)
+            delete_marks(schema, connection, new_marks)
         if not has_sentinel:
             set_sentinel(connection)
-        return True
+        return new_marks
 
-    def _prepare_commit(self, transaction: OpenTransaction, context: Context) -> None:
+    def _prepare_commit(self, transaction: OpenTransaction, new_marks: Sequence[Mark]) -> None:
         """Complete the transaction. Raises if it has failed, or is not the one with the sentinel."""
         transaction.end_session()
         connection = transaction.connection
         remove_sentinel(connection)
         if not sentinel_prevents_commit(connection):
-            self._inbox._record_event(connection.unwrapped, context, is_shared=True)
+            insert_marks(self._database.schema, connection, new_marks, self._inbox._keep_ms, is_shared=True)
+
+    def _count_skips(self, marks: Sequence[Mark], new_marks: Sequence[Mark]) -> None:
+        """Count the events that were known. Call this after the commit, because a failed call is repeated."""
+        new_events = {id(mark.event) for mark in new_marks}
+        for mark in marks:
+            if id(mark.event) not in new_events:
+                self._inbox._count_skip(mark.event, CURRENT_CALL.get(), calls_is_new=False)
 
     def _call_sync(self, transaction: OpenTransaction, value: Any, context: Any) -> None:
         """Call a synchronous function, and insert all that it sends."""

@@ -15,14 +15,13 @@ from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.resent_header import read_original_position
 from redbroker.client.failure_headers import find_earlier_attempts, format_origin, parse_origin, read_rerun_id
 from redbroker.features.jobs.app.job import Job
-from redbroker.features.outbox.connection import Execute, SqlConnection
+from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.database import AsyncTransaction
 from redbroker.features.outbox.database_probe import add_database
-from redbroker.features.outbox.dialects import execute_insert
 from redbroker.features.outbox.handler_transaction import TransactionalHandler
+from redbroker.features.outbox.inbox_marks import ID_LENGTH, Mark, insert_marks
 from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.lost_events import report_late_send
-from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.features.outbox.transaction_sends import check_outbox
 from redbroker.wire.schema_ids import read_id_prefix
 
@@ -33,12 +32,6 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
 
 log = logging.getLogger(__name__)
-
-INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING"
-INSERT_FOR_REPLAY = """INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?), (?, NOW_MS + ?)
-    ON CONFLICT DO NOTHING RETURNING id"""
-ROW_UNLESS_KNOWN = "SELECT ?, NOW_MS + ? WHERE NOT EXISTS (SELECT 1 FROM redbroker_inbox WHERE id IN ({ids}))"
-FORGET = "DELETE FROM redbroker_inbox WHERE id = ?"
 
 
 class Inbox:
@@ -91,7 +84,7 @@ class Inbox:
         if isinstance(of, BatchRecord) and of._put_off_behind_failure():
             result = self._database.call_in_transaction(db, lambda _: False)
         else:
-            result = self._record_event(db, of, is_shared=False)
+            result = self._mark_for_user(db, of)
         return result if isinstance(result, bool) else PendingResult(result)
 
     def _check_subscription(self, app: Any, to: str | None) -> None:
@@ -106,58 +99,28 @@ class Inbox:
         handler = TransactionalHandler(function, self._declared, self._database, inbox=self, to=to)
         return handler.build_function()
 
-    def _record_event(
-        self,
-        db: Any,
-        event: Context | BatchRecord | Job,
-        *,
-        is_shared: bool,
-        insert_row: Execute[bool] = execute_insert,
-    ) -> Any:
-        """Insert the row of an event. Return whether it is new, or a coroutine with that if `db` is async.
-
-        Without `is_shared`, `search_path` chooses the table. That is right only after the user has chosen a tenant:
-        until then, a connection from the pool has the tenant of its last transaction.
-
-        `insert_row` runs the statement in the usual case, in which the event has only one row.
-        """
-        identity = _identify(event, self._declared)
-        row_id = self._make_row_id(identity)
-        sql = INSERT
-        arguments = [row_id, self._keep_ms]
-        if self._replay is not None:
-            # The usual row is stored as well, so that the event stays known when `replay` is removed.
-            sql = INSERT_FOR_REPLAY
-            arguments = [_hash(identity), self._keep_ms, *arguments]
-        earlier_ids, reserved_ids = self._make_earlier_row_ids(event)
-        for reserved_id in reserved_ids:  # with this row, the former name skips the event after a rollback
-            arguments += [reserved_id, self._keep_ms]
-        if earlier_ids:
-            sql, arguments = _build_insert_unless_known(arguments, earlier_ids)
-        has_one_row = sql == INSERT
-        if is_shared:
-            sql += ON_SHARED_INBOX
+    def _mark_for_user(self, db: Any, event: Context | BatchRecord | Job) -> Any:
+        """Mark an event in the user's transaction. Return whether it is new, or a coroutine if `db` is async."""
+        mark = self._make_mark(event)
         call = CURRENT_CALL.get()
 
         def insert(connection: SqlConnection) -> bool:
-            if has_one_row:
-                is_new = self._database.schema.run_with(insert_row, connection, sql, tuple(arguments))
-            else:
-                rows = self._database.schema.execute(connection, sql, tuple(arguments))
-                is_new = {row_id, *reserved_ids} <= {inserted_id for (inserted_id,) in rows}
+            is_new = bool(insert_marks(self._database.schema, connection, [mark], self._keep_ms, is_shared=False))
             if not is_new:
-                self._count_skip(event, call, calls_is_new=not is_shared)
-            elif call is not None and not is_shared:
+                self._count_skip(event, call, calls_is_new=True)
+            elif call is not None:
                 connection.call_at_commit(functools.partial(self._watch_sends, call, event))
             return is_new
 
         return self._database.call_in_transaction(db, insert)
 
-    def _forget_event(self, db: Any, event: Context) -> None:
-        """Delete the row that makes an event known, in the synchronous transaction that has just recorded it."""
-        _, reserved_ids = self._make_earlier_row_ids(event)
-        for row_id in (self._make_row_id(_identify(event, self._declared)), *reserved_ids):
-            self._database.run_in_transaction(db, bool, FORGET + ON_SHARED_INBOX, row_id)
+    def _make_mark(self, event: Context | BatchRecord | Job) -> Mark:
+        """Return the ids of the rows by which this inbox knows an event."""
+        identity = _identify(event, self._declared)
+        row_id = self._make_row_id(identity)
+        usual_id = row_id if self._replay is None else _hash(identity)
+        earlier_ids, reserved_ids = self._make_earlier_row_ids(event)
+        return Mark(event, row_id, usual_id, earlier_ids, reserved_ids)
 
     def _make_row_id(self, identity: bytes) -> str:
         """Return the id of the row that decides whether an event is new. A replay has rows of its own."""
@@ -233,11 +196,10 @@ class Inbox:
                 record, find_earlier_attempts(record, topic), subscription.group, self._declared.sender.send
             )
             event._topic = topic
-        identity = _identify(event, self._declared)
-        row_ids = {_hash(identity)}
+        row_ids: set[str] = set()
         for inbox in self._declared.inboxes:
-            earlier_ids, _ = inbox._make_earlier_row_ids(event)
-            row_ids.update([inbox._make_row_id(identity), *earlier_ids])
+            mark = inbox._make_mark(event)
+            row_ids.update([mark.row_id, mark.usual_id, *mark.earlier_ids])
         return row_ids
 
 
@@ -258,23 +220,8 @@ class PendingResult:
         raise TypeError("The transaction is async. Fix: `if await inbox.is_new(…)`.")
 
 
-def _build_insert_unless_known(values: list[Any], known_ids: list[str]) -> tuple[str, list[Any]]:
-    """Return a statement and its arguments, which insert rows unless one of `known_ids` exists.
-
-    `values` alternates the id of a row and its lifetime.
-    """
-    select = ROW_UNLESS_KNOWN.format(ids=", ".join("?" for _ in known_ids))
-    selects = []
-    arguments = []
-    for row_id, keep_ms in zip(values[::2], values[1::2], strict=True):
-        selects.append(select)
-        arguments += [row_id, keep_ms, *known_ids]
-    rows = " UNION ALL ".join(selects)
-    return f"INSERT INTO redbroker_inbox (id, expires_ms) {rows} ON CONFLICT DO NOTHING RETURNING id", arguments
-
-
 def _hash(identity: bytes) -> str:
-    return hashlib.blake2b(identity, digest_size=16).hexdigest()
+    return hashlib.blake2b(identity, digest_size=ID_LENGTH // 2).hexdigest()
 
 
 def _get_group(event: Context | BatchRecord) -> str:

@@ -41,7 +41,7 @@ class Prechecks:
         schema = self._schema.known_layout.shared_schema
         if schema is None or time.monotonic() - self._distrusted_s < DISTRUST_S or not db.can_count_rows():
             return run()
-        now_sql, _ = DIALECTS["postgresql"]
+        now_sql = DIALECTS["postgresql"]["NOW_MS"]
         query = PRECHECK.format(condition=condition.replace("NOW_MS", now_sql))
         answer = UNKNOWN
         with contextlib.suppress(Exception):  # if the database is away, `run` raises the library's exception
