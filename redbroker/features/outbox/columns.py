@@ -1,8 +1,9 @@
-"""The three tables and their columns.
+"""The tables and their columns.
 
 redbroker_outbox   events that are not sent: see `Event`. After a failure, a row has `error` and `retry_ms`
 redbroker_relay    one row: which process sends, and until when
 redbroker_inbox    what handlers have handled, and until when that is kept
+redbroker_groups   the id of the database, and how far each partition is handled: see `checkpoint_rows`
 
 All times are those of the database, in ms since 1970.
 """
@@ -22,6 +23,7 @@ TABLES = {
     },
     "redbroker_relay": {"id": "text", "owner": "text", "until_ms": "number"},
     "redbroker_inbox": {"id": "text", "expires_ms": "number"},
+    "redbroker_groups": {"id": "text", "stamp": "number", "progress": "text"},
 }
 NULLABLE_COLUMNS = ("key", "value", "retry_ms", "error")
 INDEXED_COLUMNS = ("retry_ms", "expires_ms")
