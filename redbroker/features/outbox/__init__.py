@@ -5,6 +5,7 @@
 outbox.py, inbox.py                   `app.outbox(…)`, and `app.inbox(…)` with `is_new`; tables.py has their tables
 inbox_marks.py                        the one statement that marks events as handled
 handler_transaction.py                runs a handler with `inbox=`; transaction_sends.py stores what it sends
+job_transaction.py                    lets it run a job
 other_writes.py, lost_events.py       slips: a write beside such a handler, and an event or send after the commit
 lock.py, ownership.py, handover.py    which relay may send which rows
 wakeups.py, listener.py, pace.py      when the relay reads

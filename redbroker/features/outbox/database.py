@@ -74,6 +74,9 @@ class Database(ABC):
     async def drop_pooled_connections(self) -> None:
         """Make the pool open new connections from now on."""
 
+    def forget_inherited_connections(self) -> None:  # noqa: B027 - only SQLAlchemy needs it
+        """In a forked process, make the pool open new connections, and leave those of the parent alone."""
+
     def copy_for_other_loop(self) -> Self:
         """Return a `Database` for use outside of the application's event loop. Only an async one needs a copy."""
         return self

@@ -1,4 +1,4 @@
-"""Runs a handler with `inbox=`: its event, its changes and all that it sends are one transaction of the database.
+"""Runs a handler or job with `inbox=`: its event, its changes and all that it sends are one database transaction.
 
     begin ─► record the event in the inbox ─► the function, whose sends go into the outbox ─► commit
                 └─► it is recorded already: skip
@@ -51,7 +51,9 @@ class InboxRows(Protocol):
 class TransactionalHandler:
     """Calls a function in a transaction. Raises TypeError if only one of the function and the database is async.
 
-    to   the topic for the function's results
+    to           the topic for the function's results
+    handler      binds the function's arguments, if they are not those of a subscription
+    keep_result  gets the context and the function's result within the transaction, and returns that of the call
     """
 
     def __init__(
@@ -61,9 +63,13 @@ class TransactionalHandler:
         database: Database,
         inbox: InboxRows,
         to: str | None,
+        *,
+        handler: Handler | None = None,
+        keep_result: Callable[[Any, Any], object] = lambda _context, _result: None,
     ) -> None:
         self._function = function
-        self._handler = Handler(function)
+        self._handler = handler or Handler(function)
+        self._keep_result = keep_result
         self._declared = declared
         self._database = database
         self._inbox = inbox
@@ -79,7 +85,7 @@ class TransactionalHandler:
             )
 
     def build_function(self) -> Callable[..., Any]:
-        """Return what the subscription calls in place of the user's function. It returns None or `SKIPPED`."""
+        """Return what is called in place of the user's function. It returns the kept result, or `SKIPPED`."""
         run: Callable[..., Any] = self._run_async if self._is_async else self._run_sync
         function: Callable[..., Any] = functools.partial(run)  # unlike a method, it can have another name
         function.__qualname__ = self._handler.name
@@ -92,11 +98,11 @@ class TransactionalHandler:
             new_marks = self._begin(transaction, marks)
             if new_marks:
                 with watch_transaction(transaction.connection, self._handler.name):
-                    self._call_sync(transaction, value, context)
+                    result = self._call_sync(transaction, value, context)
                     self._prepare_commit(transaction, new_marks)
                 _check_not_abandoned(outer_call)
         self._count_skips(marks, new_marks)
-        return None if new_marks else SKIPPED
+        return result if new_marks else SKIPPED
 
     async def _run_async(self, value: Any, context: Any) -> object:
         marks = self._make_marks(context)
@@ -104,10 +110,10 @@ class TransactionalHandler:
             new_marks = await transaction.run_sync(lambda: self._begin(transaction.sync, marks))
             if new_marks:
                 with watch_transaction(transaction.sync.connection, self._handler.name):
-                    await self._call_async(transaction, value, context)
+                    result = await self._call_async(transaction, value, context)
                     await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, new_marks))
         self._count_skips(marks, new_marks)
-        return None if new_marks else SKIPPED
+        return result if new_marks else SKIPPED
 
     def _make_marks(self, context: Any) -> list[Mark]:
         """Return a mark for each event of a call."""
@@ -154,8 +160,8 @@ class TransactionalHandler:
             if id(mark.event) not in new_events:
                 self._inbox._count_skip(mark.event, CURRENT_CALL.get(), calls_is_new=False)
 
-    def _call_sync(self, transaction: OpenTransaction, value: Any, context: Any) -> None:
-        """Call a synchronous function, and insert all that it sends."""
+    def _call_sync(self, transaction: OpenTransaction, value: Any, context: Any) -> object:
+        """Call a synchronous function, insert all that it sends, and return the kept result."""
         outer_call = CURRENT_CALL.get()
         sends = TransactionSends(self._declared, self._database, transaction, turns=None)
         with self._route_sends(context, transaction.db, sends) as call:
@@ -168,13 +174,15 @@ class TransactionalHandler:
                 )
             _check_not_abandoned(outer_call)  # after a stop, a send would start the app again
             unsent_result = self._flush_and_add_result(transaction, sends, call, context, result)
+            kept_result = self._keep_result(context, result)
             if call.has_open_sends() or unsent_result is not None:
                 with AROUND_BLOCKING_CALL.set(None):  # they are deferred, too, and so overtake no other thread's sends
                     self._declared.sender.calls.run(lambda: self._finish_sends(call, context, unsent_result))
             sends.insert_deferred_events()
+        return kept_result
 
-    async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any) -> None:
-        """Call an async function, and insert all that it sends."""
+    async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any) -> object:
+        """Call an async function, insert all that it sends, and return the kept result."""
         turns = transaction.start_turns()
         sends = TransactionSends(self._declared, self._database, transaction.sync, turns)
         try:
@@ -186,10 +194,12 @@ class TransactionalHandler:
                 turns.check_no_overlap()  # else the flush would report only a consequence
                 flush = functools.partial(self._flush_and_add_result, transaction.sync, sends, call, context, result)
                 unsent_result = await turns.run(flush)
+                kept_result = self._keep_result(context, result)
                 await self._finish_sends(call, context, unsent_result)
         finally:
             await turns.wait_until_idle()  # one task of a handler can fail while another one still sends
         turns.check_no_overlap()
+        return kept_result
 
     @contextlib.contextmanager
     def _route_sends(self, context: Context, db: object, sends: TransactionSends) -> Iterator[HandlerCall]:

@@ -15,11 +15,12 @@ from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.resent_header import read_original_position
 from redbroker.client.failure_headers import find_earlier_attempts, format_origin, parse_origin, read_rerun_id
 from redbroker.features.jobs.app.job import Job
+from redbroker.features.jobs.rules.records import read_lasting_id
 from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.database import AsyncTransaction
 from redbroker.features.outbox.database_probe import add_database
 from redbroker.features.outbox.handler_transaction import TransactionalHandler
-from redbroker.features.outbox.inbox_marks import ID_LENGTH, Mark, insert_marks
+from redbroker.features.outbox.inbox_marks import ID_LENGTH, Mark, insert_marks, is_marked
 from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.lost_events import report_late_send
 from redbroker.features.outbox.transaction_sends import check_outbox
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.app.wiring.connection import Connection
     from redbroker.client.types import ConsumerRecord
+    from redbroker.features.jobs.app.worker import Target
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +79,7 @@ class Inbox:
         Raises TypeError if an argument has the wrong type, and ValueError if `db` belongs to another database. Raises
         RuntimeError if it is not in a transaction, or if the handler has `to` or `exactly_once`.
         """
-        if isinstance(of, Context) and of._db is not None:
+        if isinstance(of, Context | Job) and of._db is not None:
             raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
         self._check_results(of)
         result: Any
@@ -99,9 +101,25 @@ class Inbox:
         handler = TransactionalHandler(function, self._declared, self._database, inbox=self, to=to)
         return handler.build_function()
 
+    def _wrap_job(self, target: Target) -> Callable[..., Any]:
+        """Return a function that runs a job in a transaction. Raises TypeError if it does not fit the database."""
+        from redbroker.features.outbox.job_transaction import wrap_job  # an app without queues needs none of this
+
+        return wrap_job(target, self._declared, self._database, inbox=self)
+
+    def _forget_inherited_connections(self) -> None:
+        """Make a child process open its own connections."""
+        self._database.forget_inherited_connections()
+
+    async def _knows(self, job: Job) -> bool:
+        """Return whether a transaction of the option `inbox` has committed a job. Raises the errors of the driver."""
+        return await is_marked(self._database, self._make_mark(job))
+
     def _mark_for_user(self, db: Any, event: Context | BatchRecord | Job) -> Any:
         """Mark an event in the user's transaction. Return whether it is new, or a coroutine if `db` is async."""
         mark = self._make_mark(event)
+        if isinstance(event, Job):  # with the row for its position, a process of 0.12.0 recognises it, too
+            mark = mark._replace(reserved_ids=mark.earlier_ids)
         call = CURRENT_CALL.get()
 
         def insert(connection: SqlConnection) -> bool:
@@ -116,10 +134,16 @@ class Inbox:
 
     def _make_mark(self, event: Context | BatchRecord | Job) -> Mark:
         """Return the ids of the rows by which this inbox knows an event."""
-        identity = _identify(event, self._declared)
+        lasting_id = read_lasting_id(event.record) if isinstance(event, Job) else None
+        identity = _identify(event, self._declared, lasting_id=lasting_id)
         row_id = self._make_row_id(identity)
         usual_id = row_id if self._replay is None else _hash(identity)
         earlier_ids, reserved_ids = self._make_earlier_row_ids(event)
+        if lasting_id is not None:
+            # 0.12.0 has marked it by its position. If Redis goes back, an equal job can get that, so it is only read.
+            position_id = self._make_row_id(_identify(event, self._declared))
+            if position_id != row_id:  # a job from the outbox has always been known by its id
+                earlier_ids = [position_id]
         return Mark(event, row_id, usual_id, earlier_ids, reserved_ids)
 
     def _make_row_id(self, identity: bytes) -> str:
@@ -244,6 +268,8 @@ def _describe_late_sends(event: Context | BatchRecord | Job) -> tuple[str, str]:
     fix = "Send with outbox.add in that transaction, or wait for the send before the commit."
     if isinstance(event, Context):
         fix += " Or replace is_new with subscribe(inbox=inbox)."
+    elif isinstance(event, Job):
+        fix += " Or replace is_new with the option inbox=inbox."
     return mistake, fix
 
 
@@ -277,12 +303,18 @@ def _describe_doubtful_skip(event: Context | BatchRecord | Job, *, calls_is_new:
     return None
 
 
-def _identify(event: Context | BatchRecord | Job, declared: Declarations, *, earlier_group: str = "") -> bytes:
+def _identify(
+    event: Context | BatchRecord | Job,
+    declared: Declarations,
+    *,
+    earlier_group: str = "",
+    lasting_id: bytes | None = None,
+) -> bytes:
     """Return the bytes that identify an event for one group. Stored rows depend on their form, so it must not change.
 
-    They contain the group, and the event's id from the outbox. If it has no such id, the position of the original
-    record is used. Both can come from headers, which a handler may copy to other events. So the topic and hashes of key
-    and value are included, too.
+    They contain the group, and the event's id from the outbox or the `lasting_id` of a job. If it has no such id, the
+    position of the original record is used. All can come from headers, which a handler may copy to other events. So the
+    topic and hashes of key and value are included, too.
     """
     if isinstance(event, Job):
         group = ""
@@ -299,7 +331,9 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations, *, ear
     if origin.offset < 0:  # a job function was called directly, without a record: each such call is new
         return secrets.token_bytes()
     event_id = dict(event.record.headers).get(HEADER) or b""
-    if not event_id.startswith((f"{topic}/".encode(), f"{origin.topic}/".encode())):
+    if lasting_id is not None:
+        event_id = f"{topic}/".encode() + lasting_id
+    elif not event_id.startswith((f"{topic}/".encode(), f"{origin.topic}/".encode())):
         # A recreated topic has the same offsets again, but other times.
         event_id = read_original_position(record, topic) or format_origin(origin).encode()
     parts = {"key": record.key, "value": record.value}

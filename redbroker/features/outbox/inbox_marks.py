@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.features.outbox.connection import Execute, SqlConnection
+from redbroker.features.outbox.database import Database, Statements
 from redbroker.features.outbox.dialects import execute_insert
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX, TableSchema
 
@@ -25,6 +26,7 @@ All transactions insert in the same order. So those with overlapping events wait
 ONE_ENTRY = "(SELECT CAST(? AS text) AS value) AS entries"  # the database plans it faster than a list
 MANY_ENTRIES = "STRINGS ?"
 DELETE = "DELETE FROM redbroker_inbox WHERE id IN ?" + ON_SHARED_INBOX
+FIND = "SELECT 1 FROM redbroker_inbox WHERE id IN ?" + ON_SHARED_INBOX
 
 
 class Mark(NamedTuple):
@@ -36,7 +38,7 @@ class Mark(NamedTuple):
     usual_id: str
     """The row without `replay`. A replay stores it as well, so that the event stays known when `replay` is removed."""
     earlier_ids: Sequence[str]
-    """The rows under the earlier names of the group. With any of them, the event is known."""
+    """The rows under the earlier names of the group, or for the position of a job. With any, the event is known."""
     reserved_ids: Sequence[str]
     """Those of `earlier_ids` that are stored, too, so that the former name skips the event after a rollback."""
 
@@ -84,6 +86,15 @@ def delete_marks(schema: TableSchema, connection: SqlConnection, marks: Sequence
     """Delete the rows that make these events known, in the transaction that has just inserted them."""
     row_ids = [row_id for mark in marks for row_id in mark.deciding_ids]
     schema.execute(connection, DELETE, (row_ids,))
+
+
+async def is_marked(database: Database, mark: Mark) -> bool:
+    """Return whether the shared inbox knows an event. This does not wait for open transactions."""
+    statements = Statements(database)
+    try:
+        return bool(await statements.run(FIND, [mark.row_id, *mark.earlier_ids]))
+    finally:
+        await statements.close()
 
 
 @functools.cache

@@ -21,9 +21,11 @@ from redbroker.features.jobs.apis import CALL_QUEUES
 from redbroker.features.jobs.rules.records import (
     GENERATED_ID,
     ID_HEADER,
+    LASTING_ID_HEADER,
     SET_HEADER,
     UNIQUE_PARTITION,
     parse_function_name,
+    read_lasting_id,
     read_result_keep_ms,
     read_unique_key,
     wants_result,
@@ -185,6 +187,8 @@ def _find_queue(history: History) -> str:
 def _build_job_batch(job: Record, job_id: str) -> bytes:
     """Return a batch with only this job, with the current time, and with `job_id` in its id header if it has one."""
     headers = [(name, job_id.encode() if name == ID_HEADER else value) for name, value in job.headers]
+    if LASTING_ID_HEADER not in dict(headers) and (lasting_id := read_lasting_id(job)):  # for an inbox
+        headers.append((LASTING_ID_HEADER, lasting_id))
     now_ms = int(time.time() * 1000)
     return build_batch([job._replace(offset=0, timestamp=now_ms, headers=headers)])
 

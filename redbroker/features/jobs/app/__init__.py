@@ -8,6 +8,7 @@ running     part.py starts a runner.py for each queue, which connects these part
                        └──► dispatcher.py, start_rule.py ──► executor.py ──► job_processor.py ──► the function
                                                                                    └──► endings.py
 
+committed_jobs.py  asks the inbox of a function with `inbox=` before a job fails for good
 scheduler.py   sends the jobs of schedules
 duplicates.py  `unique` keys, with followers.py
 lending/       a job that waits for the result of another one lends its slot

@@ -20,6 +20,7 @@ from redbroker.features.jobs.rules.records import (
     AFTER_SET_HEADER,
     GENERATED_ID,
     ID_HEADER,
+    LASTING_ID_HEADER,
     RESERVED_HEADERS,
     RESULT_HEADER,
     SENT_HEADER,
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.rules.records import Priority, UniqueUntil
+
+DROPPED_HEADERS = (TIME_LIMITS_HEADER, LASTING_ID_HEADER)
+"""Among the user's headers, these are those of another job."""
 
 
 class CheckedOptions(NamedTuple):
@@ -152,9 +156,7 @@ def check_user_headers(headers: Any) -> Any:
             f"The header {name} is reserved for the job itself, so job.headers does not have it. Fix: give yours"
             " another name."
         )
-    if TIME_LIMITS_HEADER in names:  # they are those of another job
-        return tuple(pair for pair in pairs if not _is_reserved(pair) or pair[0] != TIME_LIMITS_HEADER)
-    return pairs
+    return tuple(pair for pair in pairs if not (_is_reserved(pair) and pair[0] in DROPPED_HEADERS))
 
 
 def join_headers(options: CheckedOptions, job_headers: list[tuple[str, str]]) -> list[Any]:

@@ -12,7 +12,7 @@ from redbroker.features.jobs.app.limits.job_keys import KeyTemplate
 from redbroker.features.jobs.app.limits.parsing import parse_limit
 from redbroker.features.jobs.app.schedule_log import DEFAULT_ZONE
 from redbroker.features.jobs.app.signature import Signature
-from redbroker.features.jobs.app.worker import Target, declare_target
+from redbroker.features.jobs.app.worker import JobInbox, Target, check_inbox, declare_target
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited, check_level
 from redbroker.features.jobs.rules.records import Priority
 from redbroker.features.jobs.storage.option_rules import check_unscheduled
@@ -130,6 +130,7 @@ class FunctionDeclaration:
         max_running_per_key: int | None = None,
         key: str | None = None,
         answers: tuple[type[Exception], ...] = (),
+        inbox: JobInbox | None = None,
     ) -> Decorator: ...
     def __call__(
         self,
@@ -154,6 +155,7 @@ class FunctionDeclaration:
         max_running_per_key: int | None = None,
         key: str | None = None,
         answers: tuple[type[Exception], ...] = (),
+        inbox: JobInbox | None = None,
     ) -> Any:
         """Declare a function whose calls can be sent as jobs of this queue, and return it as a `JobFunction`.
 
@@ -188,6 +190,8 @@ class FunctionDeclaration:
         key          the default key of its jobs, with arguments in braces as for `str.format`: "document-{document_id}"
                      or "{order.customer}". `options(key=…)` replaces it, and is not formatted
         answers      the exceptions that are replies to its `request`, and no failures, in addition to the queue's
+        inbox        from `app.inbox(…)`. Each run is one transaction of its database, which is `job.db`. A job that
+                     has committed before is skipped, and sends go through the outbox. See docs/guides/inbox.md
 
         An `INHERITED` option is that of the queue. None or False switches it off.
 
@@ -199,6 +203,7 @@ class FunctionDeclaration:
         queue.options.get_priority_topic(priority)  # raises if the queue does not have this priority
         if every is None:
             check_unscheduled(tz, skip_if_busy)
+        check_inbox(inbox, queue.sender.app)
         limit = parse_limit(rate, max_running, max_running_per_key)
         level = check_level(
             timeout_s=timeout_s, soft_timeout_s=soft_timeout_s, own_process=own_process, result=result, expires=expires
@@ -235,6 +240,7 @@ class FunctionDeclaration:
                 limit=limit,
                 key=None if key is None else KeyTemplate(key, signature),
                 answers=answers,
+                inbox=inbox,
             )
             self._add_function(function_name, target)
             if every is not None:

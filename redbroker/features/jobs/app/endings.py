@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.features.jobs.app.committed_jobs import CommittedJobs
     from redbroker.features.jobs.app.failure_callbacks import FailureCallbacks
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.outages.job_outages import JobOutages
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-FinalState = Literal["succeeded", "failed", "expired", "cancelled"]
+FinalState = Literal["succeeded", "failed", "expired", "cancelled", "committed before"]
 
 
 class JobEndings:
@@ -65,6 +66,7 @@ class JobEndings:
         sets: SetKeeper,
         failures: Failures,
         failure_callbacks: FailureCallbacks,
+        committed_jobs: CommittedJobs,
     ) -> None:
         self._failures = failures
         self._queue = queue
@@ -77,6 +79,7 @@ class JobEndings:
         self._outages = outages
         self._sets = sets
         self._failure_callbacks = failure_callbacks
+        self._committed_jobs = committed_jobs
         self._log = RateLimitedLog(log)
 
     async def end(
@@ -97,6 +100,21 @@ class JobEndings:
             self._counts.dead += 1
         elif state == "expired":
             self._counts.expired += 1
+
+    async def end_committed(self, record: ConsumerRecord, attempt: Attempt | None) -> None:
+        """End a job that its inbox knows, as a success. If it has a result already, that stays."""
+        result = None if attempt is None else self._committed_jobs.encode_lost_result(record)
+        await self.end(record, "committed before", attempt, result)
+
+    async def end_if_committed(self, record: ConsumerRecord, attempt: Attempt | None, error: Exception) -> bool:
+        """End a job whose last attempt seems to have failed as a success, if its inbox knows it. Return if it does."""
+        if not await self._committed_jobs.has_committed(record):
+            return False
+        message = "Queue %s: job %.100s has committed its transaction, so it has succeeded despite this error: %s"
+        ErrorLog(log, error).info(message, self._queue.name, read_job_id(record), format_error(error))
+        self._counts.inbox_skipped += 1
+        await self.end_committed(record, attempt)
+        return True
 
     async def expire(self, record: ConsumerRecord, attempt: Attempt | None, function: str) -> None:
         """Drop a job that has not started in time. If it was cancelled, only store that."""
@@ -126,7 +144,7 @@ class JobEndings:
     async def bury_unless_cancelled(
         self, topic: Topic, record: ConsumerRecord, attempts: int, error: Exception
     ) -> bool:
-        """Make a dead letter of a job that the reader has locked for that. Return False if it was cancelled."""
+        """Make a dead letter of a job that the reader has locked for that. Return False if it has not failed."""
         if is_unique(record):
             job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
             unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
@@ -141,7 +159,12 @@ class JobEndings:
     async def bury_unfinished(
         self, record: ConsumerRecord, attempt: Attempt | None, attempts: int, error: Exception
     ) -> bool:
-        """Make a dead letter of a job whose last attempt has no outcome. Return False if it was cancelled."""
+        """Make a dead letter of a job whose last attempt has no outcome.
+
+        Return False instead if it was cancelled, or has committed the transaction of its inbox.
+        """
+        if await self.end_if_committed(record, attempt, error):
+            return False
         if attempt is not None and await attempt.store_failure(format_error(error), retry_delay_ms=None):
             await self.end(record, "cancelled", attempt)
             return False

@@ -112,8 +112,8 @@ class FunctionSender[**P, R]:
         function, except that `unique` is the key of the whole set.
 
         Raises TypeError if the arguments do not fit, and ValueError for the options `delay`, `at` and `every`. The
-        block raises KafkaError if the set cannot be stored, and RuntimeError in a handler with `exactly_once` or
-        `inbox`.
+        block raises KafkaError if the set cannot be stored, and RuntimeError in a handler or job with `exactly_once`
+        or `inbox`.
         """
         return sets.OpenSet(self._build_set_job(args, kwargs))
 

@@ -44,7 +44,7 @@ class Job:
             print(job.id, job.attempt, job.key, job.sent_at)
     """
 
-    __slots__ = ("_expects_outage", "attempt", "followed", "function", "is_last_attempt", "record", "set")
+    __slots__ = ("_db", "_expects_outage", "attempt", "followed", "function", "is_last_attempt", "record", "set")
 
     def __init__(
         self, record: ConsumerRecord, attempt: int, function: str = "", *, is_last_attempt: bool = False
@@ -59,6 +59,20 @@ class Job:
         self.followed: StoredAttempt | None = None
         """Stores the progress of this attempt, and knows whether it was cancelled. None without `result=`."""
         self._expects_outage: Callable[[Exception], bool] = _never  # whether an error would use no attempt
+        self._db: Any = None
+
+    @property
+    def db(self) -> Any:
+        """The database transaction of a job with `inbox=`: a `Session`, an `AsyncSession`, or Django's connection.
+
+        It commits when the function returns, and rolls back if it raises. Raises RuntimeError in other functions, in
+        hooks, in `on_failure`, and if you call the function directly.
+        """
+        if self._db is None:
+            raise RuntimeError(
+                "No transaction is open. Fix: declare the function with inbox=, send it as a job, and use job.db in it."
+            )
+        return self._db
 
     @property
     def _topic(self) -> str:

@@ -5,7 +5,7 @@
              └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
     raises because of an outage ──► returned, and run again later in the same attempt: see `outages/`
     raises in a request ──► its caller gets the answer or the error ──► accepted
-    is cancelled, or has expired ──► accepted
+    is cancelled, has expired, or its inbox knows it ──► accepted
     calls what this process does not know ──► returned, for a process with another version of the app
 
 The job remains locked until one of these is done. So if this process dies, another one continues.
@@ -27,6 +27,7 @@ from redbroker.app.calls.fault_rule import Call
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.outage_watch import format_reason
 from redbroker.app.calls.timed_out_calls import JOB_FIX
+from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, Retry
 from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.error_text import format_error, format_error_location
@@ -37,6 +38,7 @@ from redbroker.client.tracing import record_error
 from redbroker.features.jobs.app.answers import encode_answer
 from redbroker.features.jobs.app.asking.redis_clock import RedisClock
 from redbroker.features.jobs.app.attempt import Attempt, CanStop, RunningAttempts
+from redbroker.features.jobs.app.committed_jobs import CommittedJobs
 from redbroker.features.jobs.app.endings import JobEndings
 from redbroker.features.jobs.app.failed_calls import SLOW_REPEAT_S, note_failed_call
 from redbroker.features.jobs.app.failure_callbacks import FailureCallbacks
@@ -127,6 +129,7 @@ class Callee:
     can_stop: CanStop
     stats: Attempts
     answers: Answers
+    has_inbox: bool
 
 
 class JobProcessor:
@@ -159,13 +162,14 @@ class JobProcessor:
         self._callees = dict[str, Callee]()
         for name, target in worker.targets.items():
             in_child = processes.functions.get((queue.name, name))
-            handler = chain.create_handler(target.function, target.options.timeout_s, Job, target.signature, in_child)
+            function, signature = target.build_call()
+            handler = chain.create_handler(function, target.options.timeout_s, Job, signature, in_child)
             handler.may_run_again = outages.excuses_refusals(target.retry)
             handler.timeout_fix = None if target.own_process else JOB_FIX
             self._set_soft_limit_for_tests(handler, target.options)
             encode: Callable[[Any], bytes]
-            if in_child:
-                encode = bytes  # the child has encoded the result
+            if in_child or target.inbox is not None:
+                encode = bytes  # the child or the transaction has encoded the result
             else:
                 encode = functools.partial(encode_result, result_type=find_result_type(target.function))
             self._callees[name] = Callee(
@@ -178,6 +182,7 @@ class JobProcessor:
                 can_stop=(lambda _: True) if target.own_process else handler.can_stop,
                 stats=reporter.stats_by_function[name],
                 answers=target.answers,
+                has_inbox=target.inbox is not None,
             )
         self._callees_by_prefix = {
             callee.signature.value_prefix: callee for callee in self._callees.values() if callee.signature
@@ -208,6 +213,7 @@ class JobProcessor:
             sets=self.sets,
             failures=failures,
             failure_callbacks=self.failure_callbacks,
+            committed_jobs=CommittedJobs(worker.targets, self.find_function),
         )
         self._last_unknown_job_ms = 0
         self.running_attempts = RunningAttempts()
@@ -327,6 +333,7 @@ class JobProcessor:
         call = self._outages.watch.begin_call(callee.name)
         earlier_skip_count = self._counts.inbox_skipped
         answer = None
+        result = None
         try:
             if attempt is None or has_caller:  # a request that has begun is not stopped if its caller gives up
                 result = await handler.run(value, context)
@@ -347,15 +354,18 @@ class JobProcessor:
                     callee.signature.add_advice(error)
                 record_error(span, error)
                 return await self._handle_error(job, attempt, callee, call, error, self._now_s() - began_s)
-        callee.stats.add(self._now_s() - began_s)
-        self._failures.success_counts[self._shown_names[callee.name]] += 1
+        if result is not SKIPPED:
+            callee.stats.add(self._now_s() - began_s)
+            self._failures.success_counts[self._shown_names[callee.name]] += 1
         if self._outages.paces:
             is_skipped = self._counts.inbox_skipped != earlier_skip_count  # that does not show that an outage is over
             self._outages.note_answer(job, callee.name, success=None if is_skipped else call)
         if job.attempt > 1:
             self._reporter.note_error(job, NO_ERROR)  # delete the error of the previous attempt
             self._failures.forget(self._shown_names[callee.name], job.name)
-        if attempt is not None:
+        if result is SKIPPED:
+            await self.endings.end_committed(record, attempt)
+        elif attempt is not None:
             encoded_result = answer or callee.encode_result(result)
             if unstored_reason := find_unstored_reason(encoded_result):
                 self._warn_of_unstored_result(callee, record, unstored_reason)
@@ -439,7 +449,9 @@ class JobProcessor:
         self, job: LockedJob, attempt: Attempt | None, callee: Callee, call: Call, error: Exception
     ) -> GiveBack | None:
         """Return how a job that has failed waits for the end of an outage, or None if it has used an attempt."""
-        delay_s = await self._outages.excuse(job, callee.name, call, error, callee.retry)
+        delay_s = await self._outages.excuse(
+            job, callee.name, call, error, callee.retry, uses_database=callee.has_inbox
+        )
         if delay_s is None:
             return None
         is_cancelled = attempt is not None and await attempt.store_returned()
@@ -595,7 +607,7 @@ class JobProcessor:
         return job_age_ms < DEPLOY_MS or reason_age_ms < DEPLOY_MS
 
     async def _handle_unfinished(self, job: LockedJob, attempt: Attempt | None, retry: Retry) -> None:
-        """Make a dead letter of a job that has no attempt left. If it was cancelled, only finish it."""
+        """Make a dead letter of a job that has no attempt left. If it was cancelled or has committed, only end it."""
         error = UnfinishedJob(job.attempt - 1)
         if await self.endings.bury_unfinished(job.record, attempt, job.attempt - 1, error):
             await self.failure_callbacks.call_and_finish(job, retry.attempts, error)
@@ -608,6 +620,7 @@ class JobProcessor:
         """Release a failed job for its next attempt, or make it a dead letter. If it was cancelled, only finish it."""
         attempt_number = job.attempt
         record = job.record
+        function = self._shown_names.get(self.find_function(record) or ONLY, UNKNOWN_FUNCTION)
         has_caller = is_request(record)
         delay_ms = None if has_caller else choose_retry_delay_ms(retry, attempt_number, error)
         if delay_ms is None and isinstance(error, TryAgain):
@@ -615,6 +628,10 @@ class JobProcessor:
         # Operators see the error while the job waits for a retry. Without a retry, its earlier error is deleted.
         reported_error = NO_ERROR if delay_ms is None else format_error(error) + format_error_location(error)
         self._reporter.note_error(job, reported_error)
+        if delay_ms is None and await self.endings.end_if_committed(record, attempt, error):
+            self._failures.forget(function, job.name)
+            job.finish()
+            return
         if attempt is not None and not has_caller:  # the error of a request counts even if its caller has given up
             is_cancelled = await attempt.store_failure(format_error(error), delay_ms)
             if is_cancelled:
@@ -622,7 +639,6 @@ class JobProcessor:
                 await self.endings.end(record, "cancelled", attempt)
                 job.finish()
                 return
-        function = self._shown_names.get(self.find_function(record) or ONLY, UNKNOWN_FUNCTION)
         self._failures.note(
             function, job.name, error, attempt=attempt_number, delay_s=None if delay_ms is None else delay_ms / 1000
         )

@@ -22,6 +22,7 @@ __all__ = [
     "JobError",
     "decode_result",
     "encode_error",
+    "encode_lost_result",
     "encode_result",
     "find_result_type",
     "find_unstored_reason",
@@ -99,6 +100,16 @@ def encode_result(value: Any, result_type: Any) -> bytes:
             " Fix: store it elsewhere, such as in a file, and return its name."
         )
     return prefix + encoded
+
+
+def encode_lost_result(function: Callable[..., Any]) -> bytes:
+    """Return the stored result of a job whose inbox knows that it has succeeded, but not what it has returned."""
+    if resolve_signature(function).return_annotation in (None, type(None)):
+        return VALUE_PREFIX
+    return encode_error(
+        f"{SUCCEEDED_BUT} its result is lost: a run has committed its transaction, and Redis does not have what that"
+        " run has returned. Fix: read the outcome from your database."
+    )
 
 
 def find_unstored_reason(stored: bytes) -> str | None:

@@ -17,7 +17,8 @@ from redbroker.app.calls.error_context import build_context, note_failure_contex
 from redbroker.app.calls.handler import Handler, wait_for_fresh_permit
 from redbroker.app.calls.hooks import Hook, Hooks, enter_sync_hooks
 from redbroker.app.calls.sentry_scopes import fork_scope
-from redbroker.app.sending.handler_call import can_give_up_send, pause_time_limit
+from redbroker.app.handlers.handler_inbox import SKIPPED
+from redbroker.app.sending.handler_call import CURRENT_CALL, can_give_up_send, pause_time_limit
 from redbroker.features.jobs.app.job import Job
 from redbroker.features.jobs.app.job_results import encode_result, find_result_type
 from redbroker.features.jobs.app.processes.child import Child, ProcessDiedError
@@ -72,7 +73,10 @@ class ChildFunction:
         self._name = name
         self._attempts_max = target.retry.attempts
         self._signature = target.signature
-        self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
+        function, signature = target.build_call()
+        self._handler = Handler(function, kind=Job, signature=signature, hooks=hooks)
+        self._inbox = target.inbox
+        self._has_run = False  # in this child
         self._options = target.options
         self._result_type = find_result_type(target.function)
 
@@ -83,8 +87,14 @@ class ChildFunction:
         attempt: int,
         changes: Changes | None,
         may_run_again: bool,
-    ) -> bytes:
-        """Run one job in the child. Return its encoded result, or no bytes if it was sent without `result=`."""
+    ) -> bytes | None:
+        """Run one job in the child. Return its encoded result, or no bytes if it was sent without `result=`.
+
+        Return None if its inbox has skipped it.
+        """
+        if self._inbox is not None and not self._has_run:
+            self._inbox._forget_inherited_connections()
+        self._has_run = True
         with fork_scope():
             if changes is not None:
                 self.variables.apply_changes(changes)
@@ -96,8 +106,8 @@ class ChildFunction:
 
     def _run_here(
         self, report_progress: Callable[[bytes], None], record: ConsumerRecord, attempt: int, *, may_run_again: bool
-    ) -> bytes:
-        """Decode a job, call the function, and return the encoded result."""
+    ) -> bytes | None:
+        """Decode a job, call the function, and return the encoded result, or None if the job was skipped."""
         job = Job(record, attempt, self._name, is_last_attempt=attempt >= self._attempts_max)
         job.set = find_set_of_job(self._sender, record)
         signature = self._signature
@@ -117,10 +127,12 @@ class ChildFunction:
                 with contextlib.suppress(Exception):  # nothing may replace the function's error
                     REPORT_FAILURE_CHANGES.get()(failure_context.run(collect_failure_changes, before_call))
                 raise
+        if self._inbox is not None:  # its transaction has encoded the result
+            return None if result is SKIPPED else bytes(result)
         return encode_result(result, self._result_type) if wants_result(record) else b""
 
     async def run(self, job: Job) -> Any:
-        """Get a child process, let it run a job, and return the encoded result.
+        """Get a child process, let it run a job, and return the encoded result or `SKIPPED`.
 
         The time limit is suspended while the child starts: its hooks may take longer than a call.
         """
@@ -128,7 +140,13 @@ class ChildFunction:
             with pause_time_limit():
                 child = await stack.enter_async_context(self.processes.child())
             await wait_for_fresh_permit()
-            return await self._run_in(child, job)
+            result = await self._run_in(child, job)
+        if result is not None:
+            return result
+        call = CURRENT_CALL.get()
+        assert call is not None and call.counts is not None
+        call.counts.inbox_skipped += 1  # the child has no counts
+        return SKIPPED
 
     async def _run_in(self, child: Child, job: Job) -> Any:
         """Let a child run a job, and return the encoded result. Call this in the app.

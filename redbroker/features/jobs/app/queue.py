@@ -47,7 +47,16 @@ from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.jobs.app.signature import UnknownCall
 from redbroker.features.jobs.app.stores import has_only_kafka_apis, uses_workers
 from redbroker.features.jobs.app.waiting_jobs import WaitingJobs
-from redbroker.features.jobs.app.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker, declare_target
+from redbroker.features.jobs.app.worker import (
+    CONCURRENCY,
+    DRAIN_S,
+    ONLY,
+    JobInbox,
+    Target,
+    Worker,
+    check_inbox,
+    declare_target,
+)
 from redbroker.features.jobs.rules.expiry import check_expiry_duration
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited, check_level
 from redbroker.features.jobs.rules.records import (
@@ -170,6 +179,7 @@ class Queue[V = bytes]:
         own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
+        inbox: JobInbox | None = None,
     ) -> Any:
         """Register the function that runs all jobs of this queue. Use it as a decorator, with or without arguments.
 
@@ -189,6 +199,8 @@ class Queue[V = bytes]:
         on_failure   is called as `on_failure(job, value, error)` when a job has failed for good. Default: as for the
                      queue
         soft_timeout_s  with `own_process`: after this time, the function gets `SoftTimeout`, and can clean up
+        inbox        from `app.inbox(…)`. Each run is one transaction of its database, which is `job.db`. A job that
+                     has committed before is skipped, and sends go through the outbox. See docs/guides/inbox.md
 
         An `INHERITED` option is that of the queue. None or False switches it off.
 
@@ -224,7 +236,8 @@ class Queue[V = bytes]:
                     " @queue.worker(…)."
                 )
             level = check_level(timeout_s=timeout_s, soft_timeout_s=soft_timeout_s, own_process=own_process)
-            target = declare_target(function, self.options, level, on_failure=on_failure)
+            check_inbox(inbox, self.app)
+            target = declare_target(function, self.options, level, on_failure=on_failure, inbox=inbox)
             worker = Worker(concurrency, to_seconds("drain_s", drain_s), {ONLY: target})
             worker.check_annotation(self.options.value_type)
             self._register(worker)
@@ -335,8 +348,8 @@ class Queue[V = bytes]:
         - Any other job does not run. But with `result=`, its status is `waiting` for 30 days, unless you cancel it.
 
         If one job with a `unique` key has `result=`, give it to all with that key. The headers `job-id`, `job-result`,
-        `job-unique`, `rb-unique-until`, `rb-sent`, `rb-expires`, `rb-time-limits`, `rb-job-set`, `rb-after-set` and
-        `redbroker-request` are reserved: with one of them, a warning is logged.
+        `job-unique`, `rb-unique-until`, `rb-sent`, `rb-expires`, `rb-time-limits`, `rb-job-set`, `rb-after-set`,
+        `rb-lasting-id` and `redbroker-request` are reserved: with one of them, a warning is logged.
         """
         key = key.encode() if isinstance(key, str) else key
         if key is None and self._uses_keys:
@@ -619,7 +632,7 @@ class Queue[V = bytes]:
         RuntimeError if the app is running: use `send` with `every=` then.
 
         Each time, one job is sent, however many processes there are. If no process runs at some of the times, the next
-        one that starts sends one job for all of them.
+        one that starts sends one job for all of them, whose `sent_at` is the last of these times.
 
         If an hour repeats in autumn, "30 2 * * *" runs once, and hourly jobs run in both hours. If an hour is missing
         in spring, its jobs run once, when it ends. If the clock of Redis is set back, a job can run twice.

@@ -5,7 +5,7 @@ import inspect
 from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX, Retry, check_job_retry
@@ -34,6 +34,16 @@ EXTRA_DELIVERIES = 3
 """After its last attempt, a job is delivered at most so many times more, only for its `on_failure`."""
 
 
+@runtime_checkable
+class JobInbox(Protocol):
+    """An `Inbox`, as `app.inbox(…)` returns it. `outbox/job_transaction.py` does the work."""
+
+    def _check_subscription(self, app: Any, to: str | None) -> None: ...
+    def _wrap_job(self, target: Target) -> Callable[..., Any]: ...
+    def _forget_inherited_connections(self) -> None: ...
+    async def _knows(self, job: Job) -> bool: ...
+
+
 @dataclass(frozen=True)
 class Target:
     """A function for jobs, and how it is called. `declare_target` creates it.
@@ -43,6 +53,7 @@ class Target:
     limit         its own `rate`, `max_running` and `max_running_per_key`
     key           builds the key of a job that is sent without one
     answers       its own, and those of its queue
+    inbox         makes each run one transaction of its database
     """
 
     function: Callable[..., Any]
@@ -53,6 +64,16 @@ class Target:
     on_failure: OnFailure | None
     key: KeyTemplate | None
     answers: Answers
+    inbox: JobInbox | None
+
+    def build_call(self) -> tuple[Callable[..., Any], Signature | None]:
+        """Return the function and the signature for a `Handler`. Raises TypeError if the inbox does not fit.
+
+        With an inbox, that function runs the user's in a transaction, and returns its encoded result or `SKIPPED`.
+        """
+        if self.inbox is None:
+            return self.function, self.signature
+        return self.inbox._wrap_job(self), None
 
     @property
     def own_process(self) -> bool:
@@ -76,6 +97,7 @@ def declare_target(
     limit: Limit = NO_LIMIT,
     key: KeyTemplate | None = None,
     answers: Answers = (),
+    inbox: JobInbox | None = None,
 ) -> Target:
     """Return a function with its options, and the defaults of its queue for those that it does not give.
 
@@ -89,7 +111,7 @@ def declare_target(
     if any(map(inspect.iscoroutinefunction, unwrap_layers(function))):
         # Also behind a synchronous decorator, it may use connections of the app's event loop.
         defaults = defaults._replace(own_process=False)
-    return Target(
+    target = Target(
         function,
         retry=queue.retry if retry is None else retry,
         options=resolve_declaration(handler.name, level, defaults, is_async=handler.is_async),
@@ -98,7 +120,19 @@ def declare_target(
         on_failure=queue.on_failure if on_failure is None else on_failure,
         key=key,
         answers=check_answers(answers, inherited=queue.answers),
+        inbox=inbox,
     )
+    target.build_call()  # only for its error
+    return target
+
+
+def check_inbox(inbox: JobInbox | None, app: Any) -> None:
+    """Raise TypeError or ValueError unless the option `inbox` is None, or an inbox of this app."""
+    if inbox is None:
+        return
+    if not isinstance(inbox, JobInbox):
+        raise TypeError(f"inbox = {inbox!r} is wrong: it is what app.inbox(…) returns.")
+    inbox._check_subscription(app, to=None)
 
 
 @dataclass(frozen=True)

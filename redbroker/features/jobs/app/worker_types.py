@@ -8,6 +8,7 @@ from typing import Any, Never, overload
 
 from redbroker.app.calls.handler_types import Decorator, Takes
 from redbroker.base.durations import Duration
+from redbroker.features.jobs.app.worker import JobInbox
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited
 
 
@@ -27,6 +28,7 @@ class UnchangedWorker[V, C]:
         own_process: bool | Inherited = INHERITED,
         on_failure: Callable[[C, Any, Exception], object] | None = None,
         soft_timeout_s: Duration | Inherited | None = INHERITED,
+        inbox: JobInbox | None = None,
     ) -> Decorator[V, C]: ...
     def __call__(self, *function: Any, **arguments: Any) -> Any: ...
 

@@ -66,11 +66,6 @@ def check_expiry_duration(expires: Duration | datetime | None) -> None:
         )
 
 
-def can_expire(batch: bytes) -> bool:
-    """Return whether the job in a batch of its own has `expires=`."""
-    return bool(_read_header(batch))
-
-
 def may_wait_for_predecessor(batch: bytes) -> bool:
     """Return whether the job in a batch of its own can be held behind the earlier one with its unique key."""
     value = _read_header(batch)

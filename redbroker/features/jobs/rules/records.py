@@ -27,6 +27,8 @@ SENT_HEADER = "rb-sent"
 """When a job was sent, in ms since 1970, if it enters its queue later. Its timestamp is the time when it is due."""
 SET_HEADER = "rb-job-set"
 TIME_LIMITS_HEADER = "rb-time-limits"
+LASTING_ID_HEADER = "rb-lasting-id"
+"""The id by which an inbox knows a job that can come again with another `ID_HEADER`, or has none."""
 REQUEST_HEADER = "redbroker-request"
 """The header of a job whose sender waits for the reply. It has the address for that, or is empty.
 
@@ -41,6 +43,7 @@ RESERVED_HEADERS = (
     SENT_HEADER,
     UNIQUE_UNTIL_HEADER,
     TIME_LIMITS_HEADER,
+    LASTING_ID_HEADER,
     REQUEST_HEADER,
 )
 TTL_MS = 3_600_000
@@ -73,6 +76,16 @@ def read_job_id(record: ConsumerRecord) -> str:
         if name == ID_HEADER and value is not None:
             return value.decode(errors="replace")
     return format_record_position(record.topic, record.partition, record.offset)
+
+
+def read_lasting_id(record: ConsumerRecord | Record) -> bytes | None:
+    """Return an id that each record of a job has, and no other job. Return None if only its position identifies it.
+
+    A job that waits beside the log can get another position after Redis has gone back. Each such job has an id.
+    """
+    job_id = bytes(find_header(record, LASTING_ID_HEADER) or find_header(record, ID_HEADER) or b"")
+    is_generated = GENERATED_ID.fullmatch(job_id.decode(errors="replace"))  # another producer's need not be unique
+    return job_id if is_generated else None
 
 
 def to_state_id(job_id: str) -> str:

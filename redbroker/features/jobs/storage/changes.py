@@ -339,7 +339,14 @@ class QueueChanges:
             while schedule := await schedules.find(topic, name):
                 now_ms = await self._engine.delayed.now_ms(topic)
                 firing = await send_scheduled_job(
-                    schedules, topic, name, schedule, queue=self._queue, due_ms=now_ms, next_ms=schedule.next_ms
+                    schedules,
+                    topic,
+                    name,
+                    schedule,
+                    queue=self._queue,
+                    due_ms=now_ms,
+                    next_ms=schedule.next_ms,
+                    is_extra=True,
                 )
                 if firing == "sent":
                     return "done"

@@ -15,7 +15,7 @@ from redbroker.engine.log.log import Read, gather_results
 from redbroker.engine.metadata.configs import list_priority_topics
 from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key, new_id
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
-from redbroker.features.jobs.rules.expiry import can_expire, may_wait_for_predecessor
+from redbroker.features.jobs.rules.expiry import may_wait_for_predecessor
 from redbroker.features.jobs.rules.records import NO_OFFSET, UNIQUE_PARTITION, parse_function_name, wants_result
 from redbroker.features.jobs.rules.timetable import (
     clean_timetable,
@@ -421,9 +421,8 @@ class RedisStore(RedisSets):
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
             await self._schedules.store(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_RETRY_MS), schedule)
         else:
-            scheduled_ms = schedule.next_ms
-            if can_expire(schedule.batch):  # one job stands for all missed times, so it expires with the last of them
-                scheduled_ms = find_last_time_ms(*split_timetable(schedule.text), scheduled_ms, now_ms)
+            # One job stands for all missed times. The first of them may have had its job before Redis went back.
+            scheduled_ms = find_last_time_ms(*split_timetable(schedule.text), schedule.next_ms, now_ms)
             if skips_if_busy(schedule.batch):
                 await self._cancel_expired_job(topic, name)
             firing = await send_scheduled_job(

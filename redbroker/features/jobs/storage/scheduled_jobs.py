@@ -7,7 +7,8 @@ schedule without it sends a job each time, also if it was stored when that was t
 from typing import TYPE_CHECKING
 
 from redbroker.engine.shares.delayed import new_id
-from redbroker.features.jobs.rules.records import ID_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER
+from redbroker.features.jobs.rules.records import ID_HEADER, LASTING_ID_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER
+from redbroker.features.jobs.rules.set_ids import hash_to_id
 from redbroker.wire.records import build_batch, iter_records
 
 if TYPE_CHECKING:
@@ -30,11 +31,26 @@ def skips_if_busy(batch: bytes) -> bool:
 
 
 async def send_scheduled_job(
-    schedules: Schedules, topic: Topic, name: str, schedule: Schedule, *, queue: str, due_ms: int, next_ms: int
+    schedules: Schedules,
+    topic: Topic,
+    name: str,
+    schedule: Schedule,
+    *,
+    queue: str,
+    due_ms: int,
+    next_ms: int,
+    is_extra: bool = False,
 ) -> Firing:
-    """Send the job of a schedule with the timestamp `due_ms`, and set the schedule's next time. Raises KafkaError."""
+    """Send the job of a schedule with the timestamp `due_ms`, and set the schedule's next time. Raises KafkaError.
+
+    If Redis goes back, the job of a time is sent again, and an inbox recognises it by its schedule and that time. A job
+    that `is_extra` was asked for by a user, and so is always a new one.
+    """
     [job] = iter_records(schedule.batch)
     job = job._replace(timestamp=due_ms)
+    if not is_extra:
+        lasting_id = hash_to_id(name, due_ms)
+        job = job._replace(headers=[(LASTING_ID_HEADER, lasting_id.encode()), *job.headers])
     if SKIP_IF_BUSY not in job.headers:
         is_sent = await schedules.fire(topic, name, schedule, next_ms, build_batch([job]))
         return "sent" if is_sent else "changed"

@@ -78,6 +78,9 @@ class EngineDatabase(Database):
     async def drop_pooled_connections(self) -> None:
         self._engine.dispose()
 
+    def forget_inherited_connections(self) -> None:
+        self._engine.dispose(close=False)
+
     @contextlib.contextmanager
     def open_transaction(self, handler_name: str) -> Iterator[OpenTransaction]:
         with (

@@ -114,14 +114,19 @@ class JobOutages:
         # In steps of 10 ms, because neighbouring jobs with the same delay are stored together.
         return math.ceil(delay_s * 100) * 10
 
-    async def excuse(self, job: LockedJob, function: str, call: Call, error: Exception, retry: Retry) -> float | None:
-        """Return the delay with which to give back a job that has failed, or None if it has used an attempt."""
+    async def excuse(
+        self, job: LockedJob, function: str, call: Call, error: Exception, retry: Retry, *, uses_database: bool
+    ) -> float | None:
+        """Return the delay with which to give back a job that has failed, or None if it has used an attempt.
+
+        `uses_database` says that the function has `inbox=`.
+        """
         if not self._may_run_again(error, retry):
             self.note_answer(job, function)
             return None
         name = build_job_name(job, function)
         key = self._find_key(name, function)
-        outcome = await self.watch.judge(function, key, call, error, retry, work=name)
+        outcome = await self.watch.judge(function, key, call, error, retry, uses_database=uses_database, work=name)
         if outcome is FailureOutcome.COUNTS and not self.watch.is_at_fault(key):
             self.note_answer(job, function)
             return None

@@ -27,6 +27,10 @@ CLOSED = (
     "This job set is closed, so only its members can add jobs, with `job.set.add(…)`. Fix: add the job within the block"
     " of `open_set`, or open another set."
 )
+ADDS_IN_TRANSACTION = (
+    "A job with inbox= cannot add a member to its set, because the member would start before the commit, and also after"
+    " a rollback. Fix: add members in a function without inbox=, and give the option to those members."
+)
 
 
 class JobSet:
@@ -63,7 +67,8 @@ class JobSet:
         and adds the same calls again, each is stored only once.
 
         Raises TypeError if the arguments do not fit, ValueError for the options `unique` and `every`, and RuntimeError
-        if the set is closed. Raises KafkaError if this job, or one that was added before it, cannot be stored.
+        if the set is closed or the caller has `inbox=`. Raises KafkaError if this job, or one that was added before it,
+        cannot be stored.
         """
         job_id, due_additions = self._append(function, args, kwargs)
         return self._finish_add(job_id, due_additions)
@@ -127,6 +132,8 @@ class JobSet:
         additions = self._additions
         if set_id is None or additions is None:
             raise RuntimeError(CLOSED)
+        if self._sender.outbox_sends is not None:
+            raise RuntimeError(ADDS_IN_TRANSACTION)
         if not hasattr(function, "_build_set_job"):
             raise TypeError("`add` takes a job function, and then its arguments. Fix: as in `add(read_page, 7)`.")
         job = function._build_set_job(args, kwargs)

@@ -27,8 +27,8 @@ log = logging.getLogger(__name__)
 
 DISCARD_TIMEOUT_S = 1.0
 IN_TRANSACTION = (
-    "A job set cannot be part of the transaction of a handler with exactly_once or inbox. Fix: send one job, and open"
-    " the set in that job."
+    "A job set cannot be part of the transaction of a handler or job with exactly_once or inbox. Fix: send one job"
+    " whose function has no inbox=, and open the set in that job."
 )
 
 
