@@ -126,6 +126,23 @@ async def test_the_row_of_an_unfinished_job_stays(valkey: Server, database: sa.E
     assert answers == [True, False]
 
 
+async def test_the_row_of_an_unfinished_job_with_the_option_stays(valkey: Server, database: sa.Engine) -> None:
+    app = RedBroker(valkey.url)
+    attempts = []
+
+    @app.around_job
+    def fail_after_commit(job: Job) -> Iterator[None]:
+        yield
+        assert job.attempt > 1
+
+    queue = app.queue("work", retry=Retry(attempts=2, backoff="fixed", backoff_s=4))
+    queue.worker(inbox=app.inbox(database, keep="1s"))(lambda _, job: attempts.append(job.attempt))
+    async with app:
+        await queue.send(b"", result=True)  # its row has its id, and not its position
+        await until(lambda: app.health()["queues"][0]["inbox_skipped"] or len(attempts) > 1)
+    assert attempts == [1]
+
+
 @pytest.mark.parametrize(("keep", "is_refused"), [("14d", True), ("30d", False)])
 async def test_a_dead_letter_that_another_inbox_has_forgotten_goes_only_to_its_own_group(
     valkey: Server, connection: Connection, database: sa.Engine, keep: str, is_refused: bool

@@ -673,6 +673,35 @@ async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
     assert set(journal.read_text().split()) == {"1"}
 
 
+@pytest.mark.slow
+async def test_a_job_with_an_inbox_uses_no_attempt_if_its_time_ends_in_an_outage(
+    valkey: Server, own_postgres: Postgres
+) -> None:
+    url = own_postgres.new_database("asyncpg")
+    metadata = sqlalchemy.MetaData()
+    outbox_tables(metadata)
+    engine = create_async_engine(url)
+    async with engine.begin() as db:
+        await db.run_sync(metadata.create_all)
+    app = RedBroker(valkey.url)
+    attempts = []
+
+    @app.queue("work").function(inbox=app.inbox(engine))
+    async def book(job: Job) -> None:
+        attempts.append(job.attempt)
+        if len(attempts) == 1:
+            await asyncio.to_thread(own_postgres.stop)
+            raise TimeoutError  # as after `timeout_s`, if the database does not respond
+
+    async with app:
+        await book.send()
+        await until(lambda: app.health()["queues"][0]["outage"])
+        await asyncio.to_thread(own_postgres.start)
+        await until(lambda: app.health()["queues"][0]["handled"])
+    await engine.dispose()
+    assert attempts == [1, 1]
+
+
 @pytest.mark.parametrize(
     ("retry", "runs_again"),
     [
