@@ -86,7 +86,7 @@ async def test_each_group_with_an_inbox_bills_a_repeated_event_once(names: dict[
     async with names["app"].test() as t:
         for _ in range(2):
             await t.send("orders", {"customer": "ann"}, headers=[("outbox-id", b"orders/1")])
-            await names["bills"].send({"customer": "ann"}, headers=[("outbox-id", b"bills/1")])
+            await names["bill_customer"].options(headers=[("outbox-id", b"bills/1")]).send("ann")
         await t.settle()
         assert await t.sent("invoices") == [{"customer": "ann"}]
     reader_count = 4  # three groups and a queue
