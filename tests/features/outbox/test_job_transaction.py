@@ -225,23 +225,24 @@ def count_jobs(app: RedBroker) -> int:
 async def test_equal_delayed_jobs_count_once_each_at_other_positions(valkey: Server, engine: sa.Engine) -> None:
     app = RedBroker(valkey.url)
     bills = app.queue("bills", value=int)
-    bills.worker(inbox=app.inbox(engine))(lambda number, job: job.db.execute(BILL, {"number": number}))
+    run_ids: list[str] = []
+    bills.worker(inbox=app.inbox(engine))(lambda _, job: run_ids.append(job.id))
     sender = RedBroker(valkey.url)
     sent_bills = sender.queue("bills", value=int)
     due = datetime.fromtimestamp(time.time() + 1, UTC)
     async with sender:
-        await sent_bills.send(1, at=due)
+        first = await sent_bills.send(1, at=due)
     restore = take_backup(valkey)
     async with sender:
-        await sent_bills.send(0)  # Redis will lose it
+        lost = await sent_bills.send(0)  # Redis will lose it
     async with app:
         await until(lambda: count_jobs(app) == 2)
     restore()
     async with sender:
-        await sent_bills.send(1, at=due)  # one of the two gets the position that the first has had
+        second = await sent_bills.send(1, at=due)  # it gets the position that the first has had
     async with app:
         await until(lambda: count_jobs(app) == 2)
-    assert sorted(column(engine, INVOICES)) == [0, 1, 1]
+    assert sorted(run_ids) == sorted([first.id, lost.id, second.id])
 
 
 @pytest.mark.slow
