@@ -1,0 +1,103 @@
+"""One run: faults follow each other in a drawn order, and after each, the services must catch up by themselves."""
+
+import logging
+import shutil
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from random import Random
+
+from tests.system.faults.history import read_history
+from tests.system.faults.restores.checker import Ending, find_missing
+from tests.system.faults.restores.drawn import READERS, RESTORES, TWINS
+from tests.system.faults.restores.services import SERVICES
+from tests.system.faults.restores.stage import Setup, Stage
+from tests.system.faults.verdict import Verdict
+from tests.system.faults.versions import TODAY, Version
+
+log = logging.getLogger(__name__)
+
+CATCH_UP_S = 75.0
+"""After so long, all sessions and locks have ended, and a backlog is worked off."""
+NEW_ORDERS = 12
+"""So many orders after a fault show that the services work again."""
+POLL_S = 0.5
+REMOTE_EVERY = 3
+
+
+def draw_setup(seed: int, version: Version) -> Setup:
+    """Return the set-up of a seed. Two in a row give each reader batches, and each third one has a worker."""
+    batched = (READERS[seed % len(READERS)],) if version == TODAY else ()
+    remote = tuple(Random(seed).sample(list(SERVICES), 2)) if seed % REMOTE_EVERY == 0 else ()
+    return Setup(version, batched, remote)
+
+
+def run_restores(seed: int, names: Iterable[str], folder: Path, setup: Setup, catch_up_s: float = CATCH_UP_S) -> Ending:
+    """Cause the named faults in their order, until the services do not catch up after one. Return what is left."""
+    dice = Random(seed)
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    log.info("with batches: %s; through a worker: %s", setup.batched, setup.remote)
+    with Stage(folder, setup) as stage:
+        catch_up(stage, "the start", CATCH_UP_S)
+        for name in names:
+            log.info("%s", name)
+            if not cause_fault(stage, name, Random(dice.random()), catch_up_s):
+                break
+        else:
+            stage.stop_ordering()
+            stage.wait_for_outboxes()
+            catch_up(stage, "the last order", catch_up_s, new_orders=0)
+        return read_ending(stage)
+
+
+def cause_fault(stage: Stage, name: str, dice: Random, catch_up_s: float) -> bool:
+    """Cause a fault, and return whether the services have caught up. Around a twin, note what Redis has."""
+    if name in TWINS:
+        sent_orders = stage.read_effects()["booked"]
+        stage.wait_for_outboxes()
+        events_before = stage.redis.read_events()
+    since_s = time.monotonic()
+    stage.history.add("fault", "invoke", name=name)
+    RESTORES[name](stage, dice)
+    stage.history.add("fault", "ok", name=name)
+    has_caught_up = catch_up(stage, name, catch_up_s)
+    if name in TWINS:
+        events = {"events_before": events_before, "events_after": stage.redis.read_events()}
+        stage.history.add("twin", "ok", name=name, since=since_s, sent_orders=sent_orders, **events)
+    return has_caught_up
+
+
+def catch_up(stage: Stage, name: str, timeout_s: float, new_orders: int = NEW_ORDERS) -> bool:
+    """Wait until all orders so far and some new ones have their effects. Note in the history if they do not."""
+    began_s = time.monotonic()
+    first_order = stage.number_next_order()
+    while True:
+        time.sleep(POLL_S)
+        stage.note_ended_processes()
+        ending = Ending(list(read_history(stage.history_path)), stage.read_effects(), events={})
+        awaited = sorted(order for order in ending.kept_orders if order >= first_order)[:new_orders]
+        last_order = max(awaited, default=first_order)
+        missing = sorted((order, effect) for effect, order in find_missing(ending) if order <= last_order)
+        waited_s = time.monotonic() - began_s
+        if len(awaited) == new_orders and not missing:
+            log.info("caught up in %.1f s", waited_s)
+            stage.history.add("catch-up", "ok", name=name, seconds=waited_s)
+            return True
+        if waited_s > timeout_s:
+            stage.history.add("catch-up", "fail", name=name, count=len(missing), example=missing[:3])
+            return False
+
+
+def read_ending(stage: Stage) -> Ending:
+    stage.note_ended_processes()
+    return Ending(list(read_history(stage.history_path)), stage.read_effects(), stage.redis.read_events())
+
+
+def describe_verdict(verdict: Verdict) -> list[str]:
+    """Return the lines of the report: what was checked, and each kind of anomaly with a few examples."""
+    lines = [", ".join(f"{count} {name}" for name, count in verdict.counts.items())]
+    for finding in verdict.findings.values():
+        name = finding.name if finding.fatal else f"{finding.name} (tolerated)"
+        lines.append(f"{name}, {finding.count} times: {'; '.join(finding.examples)}")
+    return lines
