@@ -32,6 +32,7 @@ FAULT_SETUPS = {
     "service": "--service --rate 10",
     "services": "--load services",
     "mishaps": "--mishaps",
+    "restores": "--restores",
     "elected": "--elected",
 }
 """The options of `make faults` for the storages that lose nothing. Two cores can keep up with these rates."""

@@ -9,6 +9,7 @@ import os
 import random
 import sys
 import tempfile
+import time
 from dataclasses import replace
 from enum import Enum
 from pathlib import Path
@@ -26,8 +27,11 @@ from tests.system.faults.elected.run import describe_result, run_elected
 from tests.system.faults.lossy import LOSSY_SETUPS
 from tests.system.faults.mishaps.checker import check
 from tests.system.faults.mishaps.drawn import MISHAPS
-from tests.system.faults.mishaps.run import describe_ending, run_mishaps
+from tests.system.faults.mishaps.run import describe_ending, draw_names, run_mishaps
 from tests.system.faults.report import conclusion, page
+from tests.system.faults.restores import checker as restore_checker
+from tests.system.faults.restores.drawn import RESTORES
+from tests.system.faults.restores.run import describe_verdict, draw_setup, run_restores
 from tests.system.faults.rolling import clients_of, roll
 from tests.system.faults.run import LOADS, SHARDS, Plan, rounds, run
 from tests.system.faults.versions import TODAY, Version, released
@@ -35,6 +39,7 @@ from tests.system.faults.windows import table
 
 Load = Enum("Load", {name: name for name in LOADS})  # type: ignore[misc]
 Lossy = Enum("Lossy", {name: name for name in LOSSY_SETUPS})  # type: ignore[misc]
+ONLY_HELP = f"With --mishaps: some of {', '.join(MISHAPS)}. With --restores: some of {', '.join(RESTORES)}."
 
 app = typer.Typer(help=__doc__, add_completion=False, pretty_exceptions_enable=False)
 
@@ -54,7 +59,8 @@ def long_run(
     cache: Annotated[bool, typer.Option("--cache", help="A neighbour keeps Redis full (volatile-lru).")] = False,
     lossy: Annotated[Lossy | None, typer.Option(help="Services on a storage that loses records.")] = None,
     mishaps: Annotated[bool, typer.Option("--mishaps", help="Four services with PostgreSQL, and mishaps.")] = False,
-    only: Annotated[str, typer.Option(help=f"With --mishaps: some of {', '.join(MISHAPS)}.")] = "",
+    restores: Annotated[bool, typer.Option("--restores", help="PostgreSQL or Redis goes back in time.")] = False,
+    only: Annotated[str, typer.Option(help=ONLY_HELP)] = "",
     elected: Annotated[bool, typer.Option("--elected", help="No workers; the elected process fails.")] = False,
     moves: Annotated[bool, typer.Option("--moves", help="Only moves of slots, also with --voters.")] = False,
     alone: Annotated[bool, typer.Option("--alone", help="One fault at a time, to measure its pause.")] = False,
@@ -64,7 +70,7 @@ def long_run(
         int, typer.Option(min=1, max=services.SERVICES_MAX, help="With --lossy or --load services: how many services.")
     ] = Plan.draws,
     rate: Annotated[float | None, typer.Option(help="Records per second of each writer; unset: 60, or 10.")] = None,
-    release: Annotated[str, typer.Option(help="With --lossy or --mishaps: test this commit instead.")] = "",
+    release: Annotated[str, typer.Option(help="With --lossy, --mishaps or --restores: test this commit.")] = "",
     old: Annotated[str, typer.Option("--from", help="Instead of faults: update from this commit, and go back.")] = "",
     out: Annotated[Path, typer.Option(help="Where history and report go.")] = Path("build/faults"),
 ) -> None:
@@ -81,20 +87,24 @@ def long_run(
         sys.exit("--mishaps has its own servers, clients and faults; fix: leave out the options that choose others")
     if elected and (mishaps or lossy or chooses_servers or redis):
         sys.exit("--elected has its own servers, clients and faults; fix: leave out the options that choose others")
-    names = only.split(",") if only else list(MISHAPS)
-    if only and not (mishaps and set(names) <= set(MISHAPS)):
-        sys.exit("--only needs --mishaps and their names; fix: write it as in --mishaps --only migration,slow-record")
-    if release and not (lossy or mishaps):
-        sys.exit("--release needs --lossy or --mishaps; fix: add one, or use --from for a rolling update")
-    if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy or mishaps or elected):
+    if restores and (elected or mishaps or lossy or chooses_servers or redis):
+        sys.exit("--restores has its own servers, clients and faults; fix: leave out the options that choose others")
+    known_names = list(RESTORES if restores else MISHAPS)
+    names = only.split(",") if only else known_names
+    if only and not ((mishaps or restores) and set(names) <= set(known_names)):
+        sys.exit("--only needs --mishaps or --restores, and their names; fix: write it as in --restores --only trim")
+    if release and not (lossy or mishaps or restores):
+        sys.exit("--release needs --lossy, --mishaps or --restores; fix: add one, or use --from for a rolling update")
+    if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy or mishaps or restores or elected):
         require_all_faults()
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("tests.system.faults").setLevel(logging.INFO)
     number = random.randrange(1_000_000) if seed is None else seed
     out.mkdir(parents=True, exist_ok=True)
-    if mishaps:
+    if mishaps or restores:
         version = released(release) if release else TODAY
-        sys.exit(report_mishaps(number, 60 * minutes, out / str(number), version, names))
+        run_and_report = report_mishaps if mishaps else report_restores
+        sys.exit(run_and_report(number, 60 * minutes, out / str(number), version, names))
     history = out / f"{number}.jsonl"
     report = out / f"{number}.html"
     history.unlink(missing_ok=True)
@@ -148,6 +158,14 @@ def report_mishaps(seed: int, seconds: float, folder: Path, version: Version, na
     ending = run_mishaps(seed, seconds, folder, version, names)
     print(f"seed {seed}:", "\n".join(describe_ending(ending, folder)))
     return 1 if check(ending) else 0
+
+
+def report_restores(seed: int, seconds: float, folder: Path, version: Version, names: list[str]) -> int:
+    """Let the stores of three services go back in time, print the report, and return the exit code."""
+    drawn_names = draw_names(random.Random(seed), names, deadline_s=time.monotonic() + seconds)
+    verdict = restore_checker.check(run_restores(seed, drawn_names, folder, draw_setup(seed, version)))
+    print(f"seed {seed} ({folder}):", "\n".join(describe_verdict(verdict)))
+    return 0 if verdict.valid else 1
 
 
 def report_elected(seed: int, seconds: float, history: Path) -> int:

@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 
 CATCH_UP_S = 75.0
 """After so long, all sessions and locks have ended, and a backlog is worked off."""
+LAST_ORDER_S = 5.0
+"""A run that has failed waits only so long for the orders that are under way."""
 NEW_ORDERS = 12
 """So many orders after a fault show that the services work again."""
 POLL_S = 0.5
@@ -43,11 +45,11 @@ def run_restores(seed: int, names: Iterable[str], folder: Path, setup: Setup, ca
         for name in names:
             log.info("%s", name)
             if not cause_fault(stage, name, Random(dice.random()), catch_up_s):
+                catch_up_s = LAST_ORDER_S
                 break
-        else:
-            stage.stop_ordering()
-            stage.wait_for_outboxes()
-            catch_up(stage, "the last order", catch_up_s, new_orders=0)
+        stage.stop_ordering()
+        catch_up(stage, "the last order", catch_up_s, new_orders=0)
+        stage.wait_for_outboxes()
         return read_ending(stage)
 
 
@@ -77,7 +79,7 @@ def catch_up(stage: Stage, name: str, timeout_s: float, new_orders: int = NEW_OR
         stage.note_ended_processes()
         ending = Ending(list(read_history(stage.history_path)), stage.read_effects(), events={})
         awaited = sorted(order for order in ending.kept_orders if order >= first_order)[:new_orders]
-        last_order = max(awaited, default=first_order)
+        last_order = max(awaited or ending.kept_orders, default=first_order)
         missing = sorted((order, effect) for effect, order in find_missing(ending) if order <= last_order)
         waited_s = time.monotonic() - began_s
         if len(awaited) == new_orders and not missing:

@@ -114,7 +114,13 @@ class Shop(Service):
         self._inbox = self.app.inbox(self._engine)
         self._orders = self.declare_orders()
         self._confirmations = self.app.queue("confirmations", value=dict)
-        self._confirmations.worker()(self.confirm_if_new)
+        if deployment.has_job_inbox:
+            self._confirmations.worker(inbox=self._inbox)(self.confirm)
+        else:
+            self._confirmations.worker()(self.confirm_if_new)
+
+    def confirm(self, value: dict[str, int], job: Job) -> None:
+        self._confirm(job.db, value["order"])
 
     def confirm_if_new(self, value: dict[str, int], job: Job) -> None:
         with self._engine.begin() as db:
