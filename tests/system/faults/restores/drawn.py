@@ -20,7 +20,7 @@ READERS = ("billing", "ledger")
 
 
 def work_on(stage: Stage, dice: Random) -> None:
-    """Let the services do the work that a store will lose. Copy the stores meanwhile, for the faults with old copies."""
+    """Let the services do the work that a store will lose. Copy the stores meanwhile, for later faults."""
     time.sleep(dice.uniform(*LOST_S))
     stage.make_copy("redis")
     stage.make_copy(dice.choice(list(SERVICES)))

@@ -48,7 +48,7 @@ class Deployment:
 
 @dataclass
 class Event:
-    """An event about an order. A service sets `on_read` of the types that it reads, to see also what its inbox skips."""
+    """An event about an order. A service sets `on_read` of the types that it reads, to see what its inbox skips."""
 
     order: int
     on_read: ClassVar[Callable[[Any], None] | None] = None
