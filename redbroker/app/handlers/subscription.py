@@ -86,6 +86,8 @@ class Subscription:
         self.group = group
         self.earlier_groups: list[str] = []
         """The names of the group before its renames, for inboxes. See `set_earlier_groups`."""
+        self.first_group = group
+        """The name before all renames. The ids of what a handler with an inbox sends follow from it."""
         self.reserved_group: str | None = None
         """The former name, while it may continue after a rollback. An inbox then records events for it, too."""
         self.other_groups: list[str] = []
@@ -109,12 +111,13 @@ class Subscription:
         self._check_inbox()
         self._check_settings()
 
-    def set_earlier_groups(self, names: list[str], *, is_former_reserved: bool) -> None:
+    def set_earlier_groups(self, names: list[str], first_name: str, *, is_former_reserved: bool) -> None:
         """Store what a run has found out at its start: the group's earlier names, and whether `formerly` is reserved.
 
         An inbox reads them here, because it knows the declarations of the app, and not its runners.
         """
         self.earlier_groups = names
+        self.first_group = first_name
         self.reserved_group = self.formerly if is_former_reserved else None
 
     def add_other_groups(self, names: list[str]) -> None:

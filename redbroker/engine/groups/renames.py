@@ -9,7 +9,7 @@ offsets of the old name in that topic are marked as `FOLLOWS`, so that name may 
 """
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict
 
 import orjson
@@ -41,6 +41,8 @@ class Rename(TypedDict):
     topic: str
     in_code: NotRequired[bool]
     """True if `formerly=` has renamed `old`."""
+    is_later: NotRequired[bool]
+    """True if `old` was not the first name of the group. After a rollback, that is `new`."""
 
 
 class Link(NamedTuple):
@@ -48,6 +50,7 @@ class Link(NamedTuple):
 
     new: str
     since_ms: int | None = None
+    is_later: bool = False
 
 
 Links = dict[tuple[str, str], Link]
@@ -60,10 +63,15 @@ class _Entry(NamedTuple):
     epoch: int
     """That of the old group at the rename, or 0 once it is deleted. It changes when a member joins."""
     has_ended: bool = False
+    later_topics: Sequence[str] = ()
+    """The topics in which the old name was not the first one."""
 
     @property
     def topics(self) -> set[str]:
         return {partition.topic for partition in self.offsets}
+
+    def list_links(self, old: str) -> Links:
+        return {(old, topic): Link(self.new, is_later=topic in self.later_topics) for topic in self.topics}
 
 
 def is_copied(commit: Committed) -> bool:
@@ -97,7 +105,7 @@ class Renames:
         links: Links = {}
         for (old, entry), has_ended in zip(stored.items(), have_ended, strict=True):
             if not has_ended:
-                links |= {(old, topic): Link(entry.new) for topic in entry.topics}
+                links |= entry.list_links(old)
         are_holding = await asyncio.gather(*(self._has_only_copied_offsets(*key) for key in stored_links))
         for (key, link), holds in zip(stored_links.items(), are_holding, strict=True):
             if holds:
@@ -107,6 +115,8 @@ class Renames:
             rename = Rename(old=old, new=_follow(links, old, topic), topic=topic)
             if link.since_ms is not None:
                 rename["in_code"] = True
+            if link.is_later:
+                rename["is_later"] = True
             renames.append(rename)
         new_names = list({rename["new"] for rename in renames})
         groups = await asyncio.gather(*map(self._groups.get, new_names))
@@ -143,9 +153,10 @@ class Renames:
 
     async def store_link(self, old: str, new: str, topic: str, *, since_ms: int) -> None:
         """Store that `new` continues for `old` in one topic, as the option `formerly=` asks."""
+        is_later = topic in await self._find_later_topics(old, new)
         await self._require_room()
         await hand_over_owed_topics(self._groups, old, new, [topic])
-        value = orjson.dumps({"from": old, "to": new, "topic": topic, "since_ms": since_ms})
+        value = orjson.dumps({"from": old, "to": new, "topic": topic, "since_ms": since_ms, "later": is_later})
         await self._storage.call(self._key, "HSET", self._key, _format_link_field(old, topic), value)
         await self._delete_link(new, topic)  # a group can get an earlier name back
 
@@ -165,10 +176,12 @@ class Renames:
             raise KafkaError(
                 ErrorCode.INVALID_REQUEST, f"Group {new} lacks the offsets of {old}. Fix: rename it again."
             )
+        later_topics = sorted(await self._find_later_topics(old, new))
         await self._require_room()
         topics = {partition.topic for partition in offsets}
         await hand_over_owed_topics(self._groups, old, new, topics)
-        await self._store_entry(old, _Entry(new, offsets, _get_epoch(await self._groups.get(old))))
+        epoch = _get_epoch(await self._groups.get(old))
+        await self._store_entry(old, _Entry(new, offsets, epoch, later_topics=later_topics))
         await self._storage.call(self._key, "HDEL", self._key, new)  # a group can get an earlier name back
         for topic in topics:
             await self._delete_link(new, topic)
@@ -207,9 +220,32 @@ class Renames:
                 await self._store_entry(old, entry._replace(has_ended=True))
         return remaining_count
 
+    async def _find_later_topics(self, old: str, new: str) -> set[str]:
+        """Return the topics in which `old`, which is about to become `new`, is not the first name of its group."""
+        topics = set()
+        for rename in await self.load():
+            is_later = rename.get("is_later", False)
+            says_so = is_later if rename["old"] == old else not is_later  # the former if this rename is repeated
+            if says_so and rename["new"] in (old, new):
+                topics.add(rename["topic"])
+        # If the group returns to its first name, the new offsets of that name may have ended its rename already.
+        entries, links = await self._load_all()
+        for name, entry in entries.items():
+            links = entry.list_links(name) | links
+        for (name, topic), link in links.items():
+            if name == new and not link.is_later and _follow(links, name, topic) == old:
+                topics.add(topic)
+        return topics
+
     async def _store_entry(self, old: str, entry: _Entry) -> None:
         offsets = [(*partition, offset) for partition, offset in entry.offsets.items()]
-        fields = {"to": entry.new, "offsets": offsets, "epoch": entry.epoch, "ended": entry.has_ended}
+        fields = {
+            "to": entry.new,
+            "offsets": offsets,
+            "epoch": entry.epoch,
+            "ended": entry.has_ended,
+            "later": entry.later_topics,
+        }
         await self._storage.call(self._key, "HSET", self._key, old, orjson.dumps(fields))
 
     async def _require_room(self) -> None:
@@ -268,12 +304,12 @@ def _format_link_field(old: str, topic: str) -> str:
 
 
 def _parse_link(fields: Mapping[str, Any]) -> Link:
-    return Link(fields["to"], fields["since_ms"])
+    return Link(fields["to"], fields["since_ms"], fields.get("later", False))
 
 
 def _parse_entry(fields: Mapping[str, Any]) -> _Entry:
     offsets = {TopicPartition(topic, partition): offset for topic, partition, offset in fields["offsets"]}
-    return _Entry(fields["to"], offsets, fields["epoch"], fields["ended"])
+    return _Entry(fields["to"], offsets, fields["epoch"], fields["ended"], fields.get("later", ()))
 
 
 def _follow(links: Links, name: str, topic: str) -> str:

@@ -1,7 +1,7 @@
 """What the outbox and the inbox need from a synchronous connection. Django and SQLAlchemy each implement it."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -95,6 +95,10 @@ class SqlConnection(ABC):
     @abstractmethod
     def call_at_commit(self, callback: Callable[[], None]) -> None:
         """Call `callback` if the open transaction commits. It may replace an earlier one."""
+
+    @abstractmethod
+    def list_commit_callbacks(self) -> Iterable[object]:
+        """Return the callbacks for the commit, the latest first, without any that a savepoint may have undone."""
 
     @abstractmethod
     def is_transaction_intact(self) -> bool:

@@ -14,13 +14,24 @@ from redbroker.app.values.encoding import encode_parts
 from redbroker.base.durations import StartTime, parse_event_start
 from redbroker.client.producer.validation import encode_record
 from redbroker.client.tracing import load_for_sending, make_trace_headers, merge_headers
-from redbroker.engine.shares.delayed import RecordLocation, new_id
-from redbroker.features.jobs.app.checked_options import build_time_headers, check_job_options, join_headers
+from redbroker.engine.shares.delayed import ID_CHARACTERS, RecordLocation, new_id
+from redbroker.features.jobs.app.checked_options import (
+    CheckedOptions,
+    build_time_headers,
+    check_job_options,
+    join_headers,
+)
 from redbroker.features.jobs.app.declarations import get_queues
 from redbroker.features.jobs.app.plain import build_unsupported_error
 from redbroker.features.jobs.app.queue import Queue
 from redbroker.features.jobs.rules.option_levels import INHERITED, Inherited
-from redbroker.features.jobs.rules.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER
+from redbroker.features.jobs.rules.records import (
+    ID_HEADER,
+    LASTING_ID_HEADER,
+    RESULT_HEADER,
+    UNIQUE_HEADER,
+    UNIQUE_UNTIL_HEADER,
+)
 from redbroker.features.jobs.storage.option_rules import check_not_template
 from redbroker.features.outbox.delayed_rows import build_delay_details, parse_due_ms
 from redbroker.features.outbox.job_rows import (
@@ -36,6 +47,7 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.typed_topic import TypedTopic
     from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
+    from redbroker.client.types import EncodedHeaders
     from redbroker.features.jobs.rules.records import Priority, UniqueUntil
 
 REGISTRY_S = 1.0
@@ -47,6 +59,7 @@ NOT_DECLARED = "The process that sends does not declare"
 class Event(NamedTuple):
     """The columns that `Outbox.add` fills.
 
+    event_id   also that of a job. It is not unique: see `send_ids.py`. Inboxes go by the header `outbox-id`
     key_hash   of topic and key: events with the same one are sent in order
     details    a JSON object. `headers` has the record's headers, with values decoded as Latin-1. `schemas` has the
                source of the schema of key or value, which are stored without a schema id. `job` has a job's options.
@@ -71,7 +84,41 @@ class Event(NamedTuple):
         return ~self.key_hash if self.due_ms else self.key_hash
 
 
-def make_record_event(
+class DraftJob(NamedTuple):
+    """What a `Draft` of a job has besides its record. `details` is the field `job` of its row."""
+
+    options: CheckedOptions
+    headers: list[tuple[str, str]]
+    details: dict[str, Any]
+
+
+class Draft(NamedTuple):
+    """An encoded send that has no id yet. `headers` and `start` are those of the user. `due_ms` is as in `Event`."""
+
+    topic: str
+    key: bytes | None
+    value: bytes | None
+    headers: EncodedHeaders
+    start: StartTime
+    due_ms: int = 0
+    schemas: dict[str, str] | None = None
+    job: DraftJob | None = None
+
+    @property
+    def unique(self) -> str:
+        """The unique key of a job, or an empty string."""
+        return "" if self.job is None else self.job.options.unique
+
+
+def draft_record(
+    sender: Sender, topic: str, key: Any, value: bytes | None, headers: Any = (), start: StartTime | None = None
+) -> Draft:
+    """Return the draft of an encoded record. A delay counts from now."""
+    key, value, headers, _ = encode_record(topic, key, value, headers, encode_key=None, encode_value=None)
+    return Draft(topic, key, value, headers, start or StartTime(), _compute_due_ms(sender, start))
+
+
+def draft_typed_record(
     topic: TypedTopic[Any, Any],
     value: Any,
     *,
@@ -79,12 +126,12 @@ def make_record_event(
     headers: Any = (),
     delay: Duration | None = None,
     at: datetime | None = None,
-) -> Event:
-    """Encode a record as a row of the outbox. Raises `SerializationError` if key or value does not have its type.
+) -> Draft:
+    """Encode a record for the outbox. Raises `SerializationError` if key or value does not have its type.
 
     Data with a schema is stored without the schema's id, so the user's transaction does not wait for the registry.
     """
-    due_ms = compute_event_due_ms(topic._sender, parse_event_start(delay, at))
+    start = parse_event_start(delay, at)
     encoders = {"key": topic._key_serde.encode, "value": topic._value_serde.encode}
     encoders |= {schema.part: schema.encode_without_id for schema in topic.schemas}
     key_bytes, value_bytes = encode_parts(
@@ -95,12 +142,10 @@ def make_record_event(
         encode_value=encoders["value"],
     )
     schemas = {schema.part: schema.source for schema in topic.schemas}
-    return _make_event(
-        secrets.token_hex(16), topic.name, key_bytes, value_bytes, headers, due_ms=due_ms, schemas=schemas
-    )
+    return draft_record(topic._sender, topic.name, key_bytes, value_bytes, headers, start)._replace(schemas=schemas)
 
 
-def compute_event_due_ms(sender: Sender, start: StartTime | None) -> int:
+def _compute_due_ms(sender: Sender, start: StartTime | None) -> int:
     """Return when an event that is added now is due, or 0 if that is not in the future."""
     if start is None:
         return 0
@@ -109,7 +154,7 @@ def compute_event_due_ms(sender: Sender, start: StartTime | None) -> int:
     return due_ms if due_ms > now_ms else 0
 
 
-def make_job_event(
+def draft_job(
     queue: Queue[Any],
     value: Any,
     *,
@@ -125,14 +170,13 @@ def make_job_event(
     timeout_s: Duration | Inherited | None = INHERITED,
     soft_timeout_s: Duration | Inherited | None = INHERITED,
     **unsupported: Any,
-) -> Event:
-    """Encode a job as a row of the outbox. `delay` and `expires` count from now, not from when the row is sent.
+) -> Draft:
+    """Encode a job for the outbox. `delay` and `expires` count from now, not from when the row is sent.
 
     It takes the arguments of `Queue.send`, and raises TypeError for those that the outbox does not support.
     """
     if unsupported:
         raise TypeError(f"A job in the outbox cannot have {min(unsupported)}=. Fix: remove it.")
-    job_id = new_id()
     if key is None and queue._uses_keys:
         key = queue._build_key(value)
     options = check_job_options(
@@ -151,7 +195,7 @@ def make_job_event(
     )
     check_not_template(unique, value)
     now_ms = queue.sender.clock.now_ms()
-    job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms, unique_until)]
+    job_headers = build_time_headers(options, now_ms, unique_until)
     if options.keep_ms:
         job_headers.append((RESULT_HEADER, str(options.keep_ms)))
     if options.unique:
@@ -168,32 +212,54 @@ def make_job_event(
     if queue._stores_calls:
         job["stores_call"] = True
     _, value_bytes = queue.sender.to_bytes(options.topic, None, value)
-    all_headers = join_headers(options, job_headers)
-    return _make_event(job_id, options.topic, options.key, value_bytes, all_headers, job=job)
+    topic = options.topic
+    key, value_bytes, headers, _ = encode_record(
+        topic, options.key, value_bytes, options.headers, encode_key=None, encode_value=None
+    )
+    draft_options = options._replace(headers=headers)
+    return Draft(topic, key, value_bytes, headers, options.start, job=DraftJob(draft_options, job_headers, job))
 
 
-def _make_event(
-    event_id: str, topic: str, key: Any, value: bytes | None, headers: Any, *, due_ms: int = 0, **details: Any
-) -> Event:
-    """Return the row for an encoded record. Add the headers with the trace and the event's id, and hash its key."""
+def make_event(draft: Draft, send_id: str | None = None) -> Event:
+    """Return the row for a draft. `send_id` is from `SendIds`. Without it, the event gets a random id."""
+    job = draft.job
+    if job is None:
+        event_id = send_id or secrets.token_hex(16)
+        details = {} if draft.schemas is None else {"schemas": draft.schemas}
+        return _build_row(draft, event_id, event_id, draft.headers, details)
+    outbox_id = send_id[:ID_CHARACTERS] if send_id else new_id()
+    job_id = outbox_id
+    job_headers = job.headers
+    if send_id and (job.options.keep_ms or job.options.unique or job.options.start.is_later):
+        # Redis remembers such a job by its id, and would drop it although a restore has undone its work. With a new
+        # id, it reaches its worker, whose inbox decides.
+        job_id = new_id()
+        job_headers = [*job_headers, (LASTING_ID_HEADER, outbox_id)]
+    headers = join_headers(job.options, [(ID_HEADER, job_id), *job_headers])
+    return _build_row(draft, job_id, outbox_id, headers, {"job": job.details})
+
+
+def _build_row(draft: Draft, event_id: str, outbox_id: str, headers: Any, details: dict[str, Any]) -> Event:
+    """Return a row. Add the headers with the trace and with the id by which inboxes know it, and hash its key."""
+    topic = draft.topic
     headers = add_after_set_header(headers)
-    key, value, headers, _ = encode_record(topic, key, value, headers, encode_key=None, encode_value=None)
+    key, value, headers, _ = encode_record(topic, draft.key, draft.value, headers, encode_key=None, encode_value=None)
     get_trace_context = load_for_sending()
     trace_headers = make_trace_headers(get_trace_context) if get_trace_context else ()
-    id_header = (HEADER, f"{topic}/{event_id}".encode())
+    id_header = (HEADER, f"{topic}/{outbox_id}".encode())
     headers = merge_headers(headers, (*trace_headers, id_header))
     details["headers"] = [(name, None if data is None else data.decode("latin-1")) for name, data in headers]
     if key is not None:
         ordering_key = topic.encode() + b"/" + key
-    elif unique := get_unique_key(details.get("job", {})):  # of two such jobs, the first one must be stored
-        ordering_key = f"{topic} {unique}".encode()
+    elif draft.unique:  # of two such jobs, the first one must be stored
+        ordering_key = f"{topic} {draft.unique}".encode()
     else:
         ordering_key = event_id.encode()  # it has no order
     digest = hashlib.blake2b(ordering_key, digest_size=8).digest()
     key_hash = int.from_bytes(digest, signed=True)
-    if due_ms:
+    if draft.due_ms:
         key_hash = ~key_hash
-        details = build_delay_details(due_ms) | details
+        details = build_delay_details(draft.due_ms) | details
     return Event(event_id=event_id, topic=topic, key_hash=key_hash, key=key, value=value, details=json.dumps(details))
 
 
@@ -221,7 +287,7 @@ async def send_event(declared: Declarations, event: Event) -> None:
     key = parts.get("key")
     value = parts.get("value")
     job = details.get("job")
-    with _mark_as_relayed(declared.sender, event):
+    with _mark_as_relayed(declared.sender, dict(headers).get(HEADER) or b""):
         if event.due_ms:
             await declared.sender.store(event.topic, value, key, headers, start=StartTime(due_ms=event.due_ms))
         elif job is not None and job["queue"] in declared.queues:
@@ -233,12 +299,11 @@ async def send_event(declared: Declarations, event: Event) -> None:
 
 
 @contextlib.contextmanager
-def _mark_as_relayed(sender: Sender, event: Event) -> Iterator[None]:
+def _mark_as_relayed(sender: Sender, outbox_id: bytes) -> Iterator[None]:
     """Keep the producer from reporting an event as missing if its send fails during the block.
 
     The mark stays after a cancellation: the app stops then, and its producer still has the record.
     """
-    outbox_id = f"{event.topic}/{event.event_id}".encode()
     sender.relayed_ids.add(outbox_id)
     try:
         yield
@@ -251,7 +316,7 @@ def _mark_as_relayed(sender: Sender, event: Event) -> Iterator[None]:
 async def _send_job(
     declared: Declarations, event: Event, job: dict[str, Any], *, key: bytes | None, value: bytes | None, headers: Any
 ) -> None:
-    """Send a row that is a job. `job` has its options, as `make_job_event` has stored them.
+    """Send a row that is a job. `job` has its options, as `draft_job` has stored them.
 
     A delayed or unique job goes to the queue's waiting jobs, and any other one to its topic. One whose result is kept
     is also registered, so that `app.job(id)` finds it. If Redis knows that the row was sent before, it is not sent.

@@ -23,6 +23,7 @@ from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.dialects import execute_insert
 from redbroker.features.outbox.inbox_marks import InboxEvent, Mark, delete_marks, insert_marks
 from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
+from redbroker.features.outbox.send_ids import SendIds
 from redbroker.features.outbox.transaction_guard import (
     begin_with_sentinel,
     can_begin_with_sentinel,
@@ -45,6 +46,7 @@ class InboxRows(Protocol):
     _keep_ms: int
 
     def _make_mark(self, event: InboxEvent) -> Mark: ...
+    def _create_send_ids(self, marks: Sequence[Mark]) -> SendIds: ...
     def _count_skip(self, event: InboxEvent, call: HandlerCall | None, *, calls_is_new: bool) -> None: ...
 
 
@@ -97,8 +99,9 @@ class TransactionalHandler:
         with self._database.open_transaction(self._handler.name) as transaction:
             new_marks = self._begin(transaction, marks)
             if new_marks:
+                ids = self._inbox._create_send_ids(new_marks)
                 with watch_transaction(transaction.connection, self._handler.name):
-                    result = self._call_sync(transaction, value, context)
+                    result = self._call_sync(transaction, value, context, ids)
                     self._prepare_commit(transaction, new_marks)
                 _check_not_abandoned(outer_call)
         self._count_skips(marks, new_marks)
@@ -109,8 +112,9 @@ class TransactionalHandler:
         async with self._database.open_async_transaction() as transaction:
             new_marks = await transaction.run_sync(lambda: self._begin(transaction.sync, marks))
             if new_marks:
+                ids = self._inbox._create_send_ids(new_marks)
                 with watch_transaction(transaction.sync.connection, self._handler.name):
-                    result = await self._call_async(transaction, value, context)
+                    result = await self._call_async(transaction, value, context, ids)
                     await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, new_marks))
         self._count_skips(marks, new_marks)
         return result if new_marks else SKIPPED
@@ -160,10 +164,10 @@ class TransactionalHandler:
             if id(mark.event) not in new_events:
                 self._inbox._count_skip(mark.event, CURRENT_CALL.get(), calls_is_new=False)
 
-    def _call_sync(self, transaction: OpenTransaction, value: Any, context: Any) -> object:
+    def _call_sync(self, transaction: OpenTransaction, value: Any, context: Any, ids: SendIds) -> object:
         """Call a synchronous function, insert all that it sends, and return the kept result."""
         outer_call = CURRENT_CALL.get()
-        sends = TransactionSends(self._declared, self._database, transaction, turns=None)
+        sends = TransactionSends(self._declared, self._database, transaction, turns=None, ids=ids)
         with self._route_sends(context, transaction.db, sends) as call:
             args, kwargs = self._handler._bind(value, context)
             result = self._function(*args, **kwargs)
@@ -181,10 +185,10 @@ class TransactionalHandler:
             sends.insert_deferred_events()
         return kept_result
 
-    async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any) -> object:
+    async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any, ids: SendIds) -> object:
         """Call an async function, insert all that it sends, and return the kept result."""
         turns = transaction.start_turns()
-        sends = TransactionSends(self._declared, self._database, transaction.sync, turns)
+        sends = TransactionSends(self._declared, self._database, transaction.sync, turns, ids)
         try:
             with self._route_sends(context, transaction.db, sends) as call:
                 args, kwargs = self._handler._bind(value, context)

@@ -4,7 +4,7 @@ import functools
 import hashlib
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, overload
 
 from redbroker.app.calls.context import Context
@@ -23,7 +23,8 @@ from redbroker.features.outbox.handler_transaction import TransactionalHandler
 from redbroker.features.outbox.inbox_marks import ID_LENGTH, Mark, insert_marks, is_marked
 from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.lost_events import report_late_send
-from redbroker.features.outbox.transaction_sends import check_outbox
+from redbroker.features.outbox.send_ids import SendIds
+from redbroker.features.outbox.transaction_sends import MarkedByUser, check_outbox
 from redbroker.wire.schema_ids import read_id_prefix
 
 if TYPE_CHECKING:
@@ -127,7 +128,8 @@ class Inbox:
             if not is_new:
                 self._count_skip(event, call, calls_is_new=True)
             elif call is not None:
-                connection.call_at_commit(functools.partial(self._watch_sends, call, event))
+                watch_sends = functools.partial(self._watch_sends, call, event)
+                connection.call_at_commit(MarkedByUser(self._create_send_ids([mark]), watch_sends))
             return is_new
 
         return self._database.call_in_transaction(db, insert)
@@ -149,6 +151,20 @@ class Inbox:
     def _make_row_id(self, identity: bytes) -> str:
         """Return the id of the row that decides whether an event is new. A replay has rows of its own."""
         return _hash(identity if self._replay is None else identity + self._replay.encode())
+
+    def _create_send_ids(self, marks: Sequence[Mark]) -> SendIds:
+        """Return what makes the ids for the sends of a transaction in which these marks are new."""
+        return SendIds([mark.event for mark in marks], self._make_first_row_id)
+
+    def _make_first_row_id(self, event: Context | BatchRecord | Job) -> str:
+        """Return the id of an event's row under the first name of its group."""
+        if isinstance(event, Job):
+            return self._make_mark(event).row_id
+        first_name = ""
+        for subscription in self._declared.subscriptions:
+            if (subscription.topic.name, subscription.group) == (event._topic, _get_group(event)):
+                first_name = subscription.first_group
+        return self._make_row_id(_identify(event, self._declared, earlier_group=first_name))
 
     def _make_earlier_row_ids(self, event: Context | BatchRecord | Job) -> tuple[list[str], list[str]]:
         """Return the ids of an event's row under the earlier names of its group: all, and that of a reserved name."""

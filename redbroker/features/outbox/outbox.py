@@ -13,13 +13,14 @@ from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.database import AsyncTransaction
 from redbroker.features.outbox.database_probe import add_database
 from redbroker.features.outbox.event_checks import EventChecks
-from redbroker.features.outbox.events import Event, make_job_event, make_record_event
+from redbroker.features.outbox.events import Draft, Event, draft_job, draft_typed_record, make_event
 from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.lost_events import report_lost_event
 from redbroker.features.outbox.origins import add_origin
 from redbroker.features.outbox.relay import OutboxUsage, Relay, parse_poll
 from redbroker.features.outbox.relay_watch import RelayWatch
 from redbroker.features.outbox.tenant_tables import Table
+from redbroker.features.outbox.transaction_sends import find_send_ids
 from redbroker.features.outbox.unsent_jobs import UnsentJobs
 from redbroker.features.outbox.wakeups import WAKE_RELAY
 from redbroker.settings.config import SettingsError
@@ -135,16 +136,23 @@ class Outbox:
             raise TypeError(
                 "The second argument is no topic, queue or job function of this app. Fix: outbox.add(db, topic, …)."
             )
-        event = make_job_event(to, *args, **kwargs) if isinstance(to, Queue) else make_record_event(to, *args, **kwargs)
+        draft = draft_job(to, *args, **kwargs) if isinstance(to, Queue) else draft_typed_record(to, *args, **kwargs)
+        event = make_event(draft)
         self._checks.check(event)
-        return self._store(db, event)
+        return self._store(db, event, draft)
 
-    def _store(self, db: Any, event: Event) -> Any:
-        """Insert the row of an event in the transaction `db`. Return its id, or a coroutine if `db` is async."""
+    def _store(self, db: Any, event: Event, draft: Draft | None = None) -> Any:
+        """Insert the row of an event in the transaction `db`. Return its id, or a coroutine if `db` is async.
+
+        With its `draft`, the event gets another id if that transaction has marked an event in an inbox.
+        """
 
         def insert_row(connection: SqlConnection) -> str:
-            self._insert(connection, event)
-            return event.event_id
+            row = event
+            if draft is not None and (ids := find_send_ids(connection, self._database)):
+                row = make_event(draft, ids.make_next(draft))
+            self._insert(connection, row)
+            return row.event_id
 
         return self._database.store_event(db, insert_row, event.topic, self._report_loss)
 

@@ -9,25 +9,27 @@ returned. Inserted along with its next send, they could be lost to a savepoint t
 """
 
 import contextlib
-import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.client.errors import ProducerRecord
 from redbroker.client.producer.validation import check_record, encode_record
 from redbroker.client.types import Sent
 from redbroker.features.jobs.app.checked_options import check_waiting_job
 from redbroker.features.jobs.app.sent_job import SentJob
-from redbroker.features.outbox.events import Event, _make_event, compute_event_due_ms, make_job_event
+from redbroker.features.outbox.events import Draft, Event, draft_job, draft_record, make_event
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.base.durations import StartTime
     from redbroker.features.jobs.app.queue import Queue
+    from redbroker.features.outbox.connection import SqlConnection
     from redbroker.features.outbox.database import Database
     from redbroker.features.outbox.open_transaction import OpenTransaction, Turns
+    from redbroker.features.outbox.send_ids import SendIds
 
 UNKNOWN = -1
 HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."
@@ -45,6 +47,31 @@ def check_outbox(declared: Declarations, database: Database) -> None:
         )
 
 
+class MarkedByUser(NamedTuple):
+    """The callback that `Inbox.is_new` leaves for the commit. It ends with the mark, so `Outbox.add` looks for it."""
+
+    ids: SendIds
+    at_commit: Callable[[], None]
+
+    def __call__(self) -> None:
+        self.at_commit()
+
+
+def find_send_ids(connection: SqlConnection, database: Database) -> SendIds | None:
+    """Return what makes the ids in a transaction of this call: that of `inbox=`, or one that `is_new` has marked."""
+    call = CURRENT_CALL.get()
+    if call is None:
+        return None
+    sends = call.outbox_sends
+    if isinstance(sends, TransactionSends) and sends.connection.unwrapped is connection.unwrapped:
+        return sends.ids
+    for callback in connection.list_commit_callbacks():
+        if isinstance(callback, MarkedByUser):
+            # An event can be new in the inbox of each tenant, and its row has the same id in all of them.
+            return None if database.schema.load_layout(connection).has_tenant_tables else callback.ids
+    return None
+
+
 class TransactionSends:
     """Inserts what one call of a handler sends into the outbox, in its transaction.
 
@@ -53,10 +80,16 @@ class TransactionSends:
     """
 
     def __init__(
-        self, declared: Declarations, database: Database, transaction: OpenTransaction, turns: Turns | None
+        self,
+        declared: Declarations,
+        database: Database,
+        transaction: OpenTransaction,
+        turns: Turns | None,
+        ids: SendIds,
     ) -> None:
         self.sender = declared.sender
         self.connection = transaction.connection
+        self.ids = ids
         self.job_ids: set[str] = set()
         self._declared = declared
         self._database = database
@@ -87,15 +120,15 @@ class TransactionSends:
         for name, argument in unsupported.items():
             if argument is not None:
                 raise TypeError(f"With inbox=, a record goes through the outbox, which has no {name}=. Fix: remove it.")
-        due_ms = compute_event_due_ms(self.sender, start)
-        event = _make_event(secrets.token_hex(16), topic, key, value, headers, due_ms=due_ms)
-        await self.sender.encode_bytes(topic, value, key, headers, start=start if due_ms else None)
+        draft = draft_record(self.sender, topic, key, value, headers, start)
+        event = self._make_event(draft)
+        await self.sender.encode_bytes(topic, value, key, draft.headers, start=start if draft.due_ms else None)
         await self._add(event)
-        return Sent(topic, UNKNOWN, UNKNOWN, due_ms or UNKNOWN)
+        return Sent(topic, UNKNOWN, UNKNOWN, draft.due_ms or UNKNOWN)
 
     async def add_job(self, queue: Queue[Any], value: Any, **options: Any) -> SentJob:
         """Add a job. `options` are those of `Queue.send`. Raises `DeliveryError` if its topic would reject it."""
-        event = make_job_event(queue, value, **options)
+        event = self._make_event(draft_job(queue, value, **options))
         record = await self.sender.encode_bytes(event.topic, event.value, event.key, options["headers"])
         if options["unique"] or options["delay"] or options["at"]:
             check_waiting_job(record, options["unique"] or "")
@@ -117,7 +150,7 @@ class TransactionSends:
         key, value = self.sender.to_bytes(topic, key, value)
         key, value, _, nbytes = encode_record(topic, key, value, headers=(), encode_key=None, encode_value=None)
         check_record(stored_topic, ProducerRecord(topic, value, key), nbytes, self.sender.clock.now_ms())
-        event = _make_event(secrets.token_hex(16), topic, key, value, headers=())
+        event = self._make_event(draft_record(self.sender, topic, key, value))
         self._declared.outbox._insert(self.connection, event)
         return True
 
@@ -161,6 +194,9 @@ class TransactionSends:
         """Make later sends raise RuntimeError with this reason."""
         self._closed_because = reason
         self.job_ids.clear()  # a task that outlives the handler may wait for them
+
+    def _make_event(self, draft: Draft) -> Event:
+        return make_event(draft, self.ids.make_next(draft))
 
     async def _add(self, event: Event) -> None:
         self._check_open()

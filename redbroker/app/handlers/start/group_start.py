@@ -62,7 +62,7 @@ class GroupStart:
         async with contextlib.nullcontext() if former_name is None else former_name.hold():
             is_reserved = former_name is not None and former_name.reservation.is_held
             names = await self._repeat_until_answered(self._load_other_names)
-            self._subscription.set_earlier_groups(names.earlier, is_former_reserved=is_reserved)
+            self._subscription.set_earlier_groups(names.earlier, names.first, is_former_reserved=is_reserved)
             self._linked_names = names.linked  # their work is taken back later, as after the rollback of a rename
             await self._repeat_until_answered(self._refuse_shared_name)
             await self._repeat_until_answered(self._check_if_new)
@@ -138,7 +138,7 @@ class GroupStart:
         linked_names = [name for name in names.linked if name not in subscription.other_groups]
         for name in set(linked_names) - {HIDDEN_NAME, *names.earlier}:  # hidden: this login may not see the name
             log.info("Group %r was renamed to %r, and continues when that group has stopped.", subscription.group, name)
-        return OtherNames(earlier=names.earlier, linked=linked_names)
+        return names._replace(linked=linked_names)
 
     async def _check_if_new(self) -> None:
         """If the group has no offsets in the topic, raise if it seems renamed, or log how many records it gets."""

@@ -24,6 +24,8 @@ class OtherNames(NamedTuple):
     """Those under which it has read the topic before."""
     linked: list[str]
     """Those whose work it takes over although its code does not name them, as after a rollback."""
+    first: str
+    """The one with which it has begun, which may be its own. No other group has the same."""
 
 
 async def load_other_names(engine: ClientEngine, subscription: Subscription) -> OtherNames:
@@ -50,7 +52,7 @@ async def load_other_names(engine: ClientEngine, subscription: Subscription) -> 
             group,
             error,
         )
-        return OtherNames(earlier=declared_names, linked=[])
+        return OtherNames(earlier=declared_names, linked=[], first=_find_first_name([], subscription))
     topic_renames = [rename for rename in renames if rename["topic"] == topic]
     for rename in topic_renames:
         was_renamed_by_command = rename["old"] == group and not rename.get("in_code")  # in code: by `formerly=`
@@ -62,7 +64,24 @@ async def load_other_names(engine: ClientEngine, subscription: Subscription) -> 
     return OtherNames(
         earlier=[name for name in dict.fromkeys([*declared_names, *stored_names]) if name != group],
         linked=[name for name in list_linked_names(renames, topic, group) if name != formerly],
+        first=_find_first_name(topic_renames, subscription),
     )
+
+
+def _find_first_name(topic_renames: list[Rename], subscription: Subscription) -> str:
+    """Return the name with which a group has begun to read its topic. No rename or rollback changes it."""
+    group = subscription.group
+    newest_name = group
+    for rename in topic_renames:
+        is_rollback = rename["old"] == group and rename.get("in_code") and not subscription.is_meant_as_new
+        if is_rollback and rename["new"] not in (HIDDEN_NAME, *subscription.other_groups):
+            newest_name = rename["new"]
+    own_renames = [rename for rename in topic_renames if rename["new"] == newest_name]
+    if own_renames:
+        first_name = min((rename["old"] for rename in own_renames if not rename.get("is_later")), default=newest_name)
+    else:
+        first_name = subscription.formerly or group
+    return group if first_name in subscription.other_groups else first_name
 
 
 def list_linked_names(renames: Iterable[Rename], topic: str, group: str) -> list[str]:

@@ -1,6 +1,6 @@
 """Runs statements on a connection of Django."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -106,6 +106,10 @@ class DjangoConnection(SqlConnection):
     def call_at_commit(self, callback: Callable[[], None]) -> None:
         if self._db.in_atomic_block and not is_in_test_case(self._db):  # a test may count the callbacks
             self._db.on_commit(callback)
+
+    def list_commit_callbacks(self) -> Iterable[object]:
+        entries = getattr(self._db, "run_on_commit", ())  # it is not documented
+        return (callback for _, callback, *_ in reversed(entries))
 
     def is_transaction_intact(self) -> bool:
         return not getattr(self._db, "closed_in_transaction", False)

@@ -1,7 +1,7 @@
 """Runs statements on a synchronous `Connection` of SQLAlchemy. Its driver may be async."""
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -109,7 +109,13 @@ class SqlalchemyConnection(SqlConnection):
         return contextlib.nullcontext()
 
     def call_at_commit(self, callback: Callable[[], None]) -> None:
-        track_writes(self._db).at_commit = callback
+        writes = track_writes(self._db)
+        writes.at_commit = callback
+        writes.may_be_undone = False
+
+    def list_commit_callbacks(self) -> Iterable[object]:
+        writes = track_writes(self._db)
+        return [] if writes.at_commit is None or writes.may_be_undone else [writes.at_commit]
 
     def is_transaction_intact(self) -> bool:
         return self._db.in_transaction() and not self._db.invalidated

@@ -39,12 +39,14 @@ class Writes:
     event_topic    the topic of an event about which no commit or rollback has decided yet
     before_write   is called before each write, and may refuse it
     at_commit      is called when it commits
+    may_be_undone  whether a savepoint was rolled back since `at_commit` was set
     """
 
     has_changes: bool = False
     event_topic: str | None = None
     before_write: Callable[[], None] | None = None
     at_commit: Callable[[], None] | None = None
+    may_be_undone: bool = False
 
 
 def track_writes(connection: Connection) -> Writes:
@@ -117,7 +119,9 @@ def _note_rollback(transaction: Transaction) -> None:
     if transaction is connection.get_transaction():
         _end_writes(connection)
     elif isinstance(transaction, NestedTransaction) and transaction.is_active:
-        track_writes(connection).event_topic = None
+        writes = track_writes(connection)
+        writes.event_topic = None
+        writes.may_be_undone = True
 
 
 def _end_writes(connection: Connection) -> None:
