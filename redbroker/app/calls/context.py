@@ -21,12 +21,23 @@ __all__ = ["Context", "SendingContext"]
 class SendingContext:
     """The base class of the contexts of single records and of batches. `app` is the `RedBroker`, or None."""
 
-    __slots__ = ("_send", "app", "group")
+    __slots__ = ("_db", "_send", "app", "group")
 
     def __init__(self, group: str, send: Callable[..., Awaitable[Sent]], app: Any) -> None:
         self.group = group
         self._send = send
         self.app = app
+        self._db: Any = None
+
+    @property
+    def db(self) -> Any:
+        """The database transaction of a handler with `inbox=`: a `Session`, an `AsyncSession`, or Django's connection.
+
+        It commits when the handler returns, and rolls back if it raises. Raises RuntimeError in other handlers.
+        """
+        if self._db is None:
+            raise RuntimeError("No transaction is open. Fix: add inbox= to subscribe, and use ctx.db in the handler.")
+        return self._db
 
     @property
     def _calls(self) -> AppLoop | None:
@@ -98,7 +109,7 @@ class Context(SendingContext):
     A test that calls a handler itself can create a context without `app`: then only `send` is called.
     """
 
-    __slots__ = ("_db", "_stored", "_topic", "attempt", "origin", "record")
+    __slots__ = ("_stored", "_topic", "attempt", "origin", "record")
 
     def __init__(
         self,
@@ -114,17 +125,6 @@ class Context(SendingContext):
         self.attempt = origin.attempts + 1
         self._stored = record  # for the inbox: the record as bytes
         self._topic = origin.topic  # for the inbox: the subscription's topic
-        self._db: Any = None
-
-    @property
-    def db(self) -> Any:
-        """The database transaction of a handler with `inbox=`: a `Session`, an `AsyncSession`, or Django's connection.
-
-        It commits when the handler returns, and rolls back if it raises. Raises RuntimeError in other handlers.
-        """
-        if self._db is None:
-            raise RuntimeError("No transaction is open. Fix: add inbox= to subscribe, and use ctx.db in the handler.")
-        return self._db
 
     @property
     def key(self) -> Any:

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -120,6 +121,11 @@ class BatchRecord:
         """Fail this record after its handler has ended: with the call's exception, or because of its result."""
         self.error = error
 
+    def _own_sends(self) -> AbstractContextManager[object]:
+        """Let the sends of a block belong to this record, as `with` does, but without catching its exception."""
+        log_fields = LogFields(describe_record, self.record, self._topic, self._group)
+        return CURRENT_BLOCK.set(Block(self, log_fields, owner=None, outer=None))
+
     def __enter__(self) -> None:
         # Log lines and sends belong to this record until `__exit__`.
         log_fields = LogFields(describe_record, self.record, self._topic, self._group)
@@ -211,6 +217,8 @@ class BatchContext(SendingContext):
     - If the process dies twice, the records of its batches run alone. Only then does `delivery_limit` count.
     - A call has one span, with a link to the trace of each record. Log records name the first record, or the one whose
       `with record:` runs.
+    - With `inbox`, a call is one transaction, which is `db`, and has only the records that the inbox does not know. If
+      one of them fails, the call is rolled back. That record then runs alone, and the others without it.
     - With `exactly_once`, send within `with record:`. If you send outside of it and a record fails, all sends of the
       call are discarded. The handler is then called again with the other records, which is no new attempt. Jobs with
       `delay=`, `at=` or `unique=` must be sent within the block.

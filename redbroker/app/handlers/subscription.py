@@ -208,18 +208,14 @@ class Subscription:
         inbox = self.options["inbox"]
         if inbox is None:
             return
-        if self.batch is not None:
-            raise ValueError(
-                "batch and inbox cannot be combined: the records of a batch fail one by one, but it would have one"
-                " transaction. Fix: replace batch with parallel_by_key, or call inbox.is_new and outbox.add yourself."
-            )
         if self.options["exactly_once"]:
             raise ValueError(
                 "exactly_once and inbox cannot be combined: what the handler sends is part of the database's"
                 " transaction. Fix: remove exactly_once, and give the readers of its results an inbox, too."
             )
         if not isinstance(self.handler, EventGroup):  # a group checks each of its handlers itself
-            inbox._wrap_handler(self.handler, self.options["to"])  # only for its TypeError if the handler does not fit
+            # Only for its TypeError if the handler does not fit.
+            inbox._wrap_handler(self.handler, self.options["to"], is_batch=self.batch is not None)
 
     def _check_settings(self) -> None:
         """Raise SettingsError for a wrong setting of the consumer. For a misspelt name, it suggests arguments, too."""

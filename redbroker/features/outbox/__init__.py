@@ -6,6 +6,7 @@ outbox.py, inbox.py                   `app.outbox(…)`, and `app.inbox(…)` wi
 inbox_marks.py                        the one statement that marks events as handled
 handler_transaction.py                runs a handler with `inbox=`; transaction_sends.py stores what it sends
 job_transaction.py                    lets it run a job
+batch_transaction.py                  lets it run a batch; held_events.py inserts the sends of one together
 send_ids.py                           the ids of what it sends, which are the same after a restore
 added_tables.py                       whether the database has a table that its last migration may predate
 other_writes.py, lost_events.py       slips: a write beside such a handler, and an event or send after the commit

@@ -93,6 +93,10 @@ class SqlConnection(ABC):
         """Call `check` before each statement of the library: in the block, and possibly also after it."""
 
     @abstractmethod
+    def show_statements(self, look: Callable[[str], None]) -> AbstractContextManager[object]:
+        """Within the block, pass each statement of the library to `look` before it runs. That may run others first."""
+
+    @abstractmethod
     def call_at_commit(self, callback: Callable[[], None]) -> None:
         """Call `callback` if the open transaction commits. It may replace an earlier one."""
 

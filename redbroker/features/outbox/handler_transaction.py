@@ -12,7 +12,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.app.calls.handler import Handler, is_unstarted_work
 from redbroker.app.handlers.handler_inbox import SKIPPED
@@ -50,6 +50,14 @@ class InboxRows(Protocol):
     def _count_skip(self, event: InboxEvent, call: HandlerCall | None, *, calls_is_new: bool) -> None: ...
 
 
+class Result(NamedTuple):
+    """What a function has returned for an event, with the key of that event. It is sent within `block()`."""
+
+    value: Any
+    key: Any
+    block: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
+
+
 class TransactionalHandler:
     """Calls a function in a transaction. Raises TypeError if only one of the function and the database is async.
 
@@ -57,6 +65,9 @@ class TransactionalHandler:
     handler      binds the function's arguments, if they are not those of a subscription
     keep_result  gets the context and the function's result within the transaction, and returns that of the call
     """
+
+    holds_events = False
+    """Whether the rows of a call's sends are inserted together: see `held_events`."""
 
     def __init__(
         self,
@@ -99,6 +110,7 @@ class TransactionalHandler:
         with self._database.open_transaction(self._handler.name) as transaction:
             new_marks = self._begin(transaction, marks)
             if new_marks:
+                value, context = self._leave_out_known(value, context, new_marks)
                 ids = self._inbox._create_send_ids(new_marks)
                 with watch_transaction(transaction.connection, self._handler.name):
                     result = self._call_sync(transaction, value, context, ids)
@@ -112,6 +124,7 @@ class TransactionalHandler:
         async with self._database.open_async_transaction() as transaction:
             new_marks = await transaction.run_sync(lambda: self._begin(transaction.sync, marks))
             if new_marks:
+                value, context = self._leave_out_known(value, context, new_marks)
                 ids = self._inbox._create_send_ids(new_marks)
                 with watch_transaction(transaction.sync.connection, self._handler.name):
                     result = await self._call_async(transaction, value, context, ids)
@@ -122,6 +135,14 @@ class TransactionalHandler:
     def _make_marks(self, context: Any) -> list[Mark]:
         """Return a mark for each event of a call."""
         return [self._inbox._make_mark(context)]
+
+    def _leave_out_known(self, value: Any, context: Any, new_marks: Sequence[Mark]) -> tuple[Any, Any]:
+        """Return the value and the context for the function, without the events that are not new."""
+        return value, context
+
+    def _list_results(self, context: Any, returned: Any) -> list[Result]:
+        """Return the results for `to` in what the function has returned."""
+        return [] if self._to is None or returned is None else [Result(returned, context.key)]
 
     def _begin(self, transaction: OpenTransaction, marks: Sequence[Mark]) -> list[Mark]:
         """Mark events, and return the marks of the new ones. If there are any, set the sentinel of the transaction."""
@@ -177,12 +198,12 @@ class TransactionalHandler:
                     " transaction. Fix: do the work in the function."
                 )
             _check_not_abandoned(outer_call)  # after a stop, a send would start the app again
-            unsent_result = self._flush_and_add_result(transaction, sends, call, context, result)
+            unsent_results = self._flush_and_add_results(transaction, sends, call, self._list_results(context, result))
             kept_result = self._keep_result(context, result)
-            if call.has_open_sends() or unsent_result is not None:
+            if call.has_open_sends() or unsent_results:
                 with AROUND_BLOCKING_CALL.set(None):  # they are deferred, too, and so overtake no other thread's sends
-                    self._declared.sender.calls.run(lambda: self._finish_sends(call, context, unsent_result))
-            sends.insert_deferred_events()
+                    self._declared.sender.calls.run(lambda: self._finish_sends(call, context, unsent_results))
+            sends.insert_remaining_events()
         return kept_result
 
     async def _call_async(self, transaction: OpenAsyncTransaction, value: Any, context: Any, ids: SendIds) -> object:
@@ -196,10 +217,13 @@ class TransactionalHandler:
                 if is_unstarted_work(result):
                     result = await self._handler._await_result(result)
                 turns.check_no_overlap()  # else the flush would report only a consequence
-                flush = functools.partial(self._flush_and_add_result, transaction.sync, sends, call, context, result)
-                unsent_result = await turns.run(flush)
+                results = self._list_results(context, result)
+                flush = functools.partial(self._flush_and_add_results, transaction.sync, sends, call, results)
+                unsent_results = await turns.run(flush)
                 kept_result = self._keep_result(context, result)
-                await self._finish_sends(call, context, unsent_result)
+                await self._finish_sends(call, context, unsent_results)
+                if self.holds_events:
+                    await turns.run(sends.insert_remaining_events)
         finally:
             await turns.wait_until_idle()  # one task of a handler can fail while another one still sends
         turns.check_no_overlap()
@@ -221,7 +245,8 @@ class TransactionalHandler:
         blocking_token = AROUND_BLOCKING_CALL.set(sends.around_blocking_call)
         context._db = db
         try:
-            yield call
+            with sends.hold_events(db) if self.holds_events else contextlib.nullcontext():
+                yield call
             sends.confirm_success()
         except BaseException:
             call.has_failed = True
@@ -234,24 +259,26 @@ class TransactionalHandler:
                 CURRENT_CALL.reset(call_token)
                 AROUND_BLOCKING_CALL.reset(blocking_token)
 
-    def _flush_and_add_result(
-        self, transaction: OpenTransaction, sends: TransactionSends, call: HandlerCall, context: Context, result: Any
-    ) -> Any:
-        """Flush the transaction, and add the result for `to`. Return it if it must wait, else None."""
+    def _flush_and_add_results(
+        self, transaction: OpenTransaction, sends: TransactionSends, call: HandlerCall, results: list[Result]
+    ) -> list[Result]:
+        """Flush the transaction, and add the results for `to`. Return those that must wait."""
         transaction.flush()  # while the handler can still send: the application's events of a flush may do that
-        if self._to is None or result is None:
-            return None
-        if call.has_open_sends() or sends.has_deferred_events:  # they come first
-            return result
-        is_added = sends.add_result_at_once(self._to, result, context.key)
-        return None if is_added else result
+        if self._to is None or call.has_open_sends() or sends.has_deferred_events:  # those come first
+            return results
+        for index, result in enumerate(results):
+            with result.block():
+                if not sends.add_result_at_once(self._to, result.value, result.key):
+                    return results[index:]
+        return []
 
-    async def _finish_sends(self, call: HandlerCall, context: Context, result: Any) -> None:
-        """Run the sends that the function has not awaited, and then send its result to the topic `to`."""
+    async def _finish_sends(self, call: HandlerCall, context: Context, results: list[Result]) -> None:
+        """Run the sends that the function has not awaited, and then send its results to the topic `to`."""
         await call.finish()
-        if result is not None:
+        for result in results:
             assert self._to is not None
-            await context.send(self._to, result, key=context.key)
+            with result.block():
+                await context.send(self._to, result.value, key=result.key)
 
 
 def _check_not_abandoned(call: HandlerCall | None) -> None:

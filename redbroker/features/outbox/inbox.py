@@ -80,7 +80,7 @@ class Inbox:
         Raises TypeError if an argument has the wrong type, and ValueError if `db` belongs to another database. Raises
         RuntimeError if it is not in a transaction, or if the handler has `to` or `exactly_once`.
         """
-        if isinstance(of, Context | Job) and of._db is not None:
+        if _has_option_inbox(of):
             raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
         self._check_results(of)
         result: Any
@@ -97,10 +97,14 @@ class Inbox:
         if to is not None:
             check_outbox(self._declared, self._database)
 
-    def _wrap_handler(self, function: Callable[..., Any], to: str | None) -> Callable[..., Any]:
+    def _wrap_handler(
+        self, function: Callable[..., Any], to: str | None, *, is_batch: bool = False
+    ) -> Callable[..., Any]:
         """Return a handler that calls `function` in a transaction. Raises TypeError if it does not fit the database."""
-        handler = TransactionalHandler(function, self._declared, self._database, inbox=self, to=to)
-        return handler.build_function()
+        from redbroker.features.outbox.batch_transaction import TransactionalBatchHandler  # a sender needs none
+
+        handler_class = TransactionalBatchHandler if is_batch else TransactionalHandler
+        return handler_class(function, self._declared, self._database, inbox=self, to=to).build_function()
 
     def _wrap_job(self, target: Target) -> Callable[..., Any]:
         """Return a function that runs a job in a transaction. Raises TypeError if it does not fit the database."""
@@ -264,6 +268,14 @@ def _hash(identity: bytes) -> str:
     return hashlib.blake2b(identity, digest_size=ID_LENGTH // 2).hexdigest()
 
 
+def _has_option_inbox(event: Context | BatchRecord | Job) -> bool:
+    """Return whether an event is being handled in a transaction of the option `inbox`."""
+    if isinstance(event, BatchRecord):
+        call = CURRENT_CALL.get()
+        return call is not None and call.outbox_sends is not None
+    return isinstance(event, Context | Job) and event._db is not None
+
+
 def _get_group(event: Context | BatchRecord) -> str:
     return event.group if isinstance(event, Context) else event._group
 
@@ -282,10 +294,10 @@ def _describe_late_sends(event: Context | BatchRecord | Job) -> tuple[str, str]:
         " skips the repeated event, and what it sends is lost"
     )
     fix = "Send with outbox.add in that transaction, or wait for the send before the commit."
-    if isinstance(event, Context):
-        fix += " Or replace is_new with subscribe(inbox=inbox)."
-    elif isinstance(event, Job):
+    if isinstance(event, Job):
         fix += " Or replace is_new with the option inbox=inbox."
+    else:
+        fix += " Or replace is_new with subscribe(inbox=inbox)."
     return mistake, fix
 
 

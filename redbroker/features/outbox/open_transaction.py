@@ -17,6 +17,9 @@ class OpenTransaction(Protocol):
     def connection(self) -> SqlConnection:
         """The connection that has the transaction."""
 
+    def has_lazy_savepoint(self) -> bool:
+        """Return whether a savepoint is open whose statement may not have run yet."""
+
     def flush(self) -> None:
         """Write the changes that a session holds back."""
 

@@ -1,6 +1,7 @@
 """The outbox: stores events and jobs in a transaction of the service. `app.outbox(…)` returns it."""
 
-from collections.abc import Coroutine
+import itertools
+from collections.abc import Coroutine, Sequence
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
@@ -20,7 +21,7 @@ from redbroker.features.outbox.origins import add_origin
 from redbroker.features.outbox.relay import OutboxUsage, Relay, parse_poll
 from redbroker.features.outbox.relay_watch import RelayWatch
 from redbroker.features.outbox.tenant_tables import Table
-from redbroker.features.outbox.transaction_sends import find_send_ids
+from redbroker.features.outbox.transaction_sends import TransactionSends, find_send_ids
 from redbroker.features.outbox.unsent_jobs import UnsentJobs
 from redbroker.features.outbox.wakeups import WAKE_RELAY
 from redbroker.settings.config import SettingsError
@@ -30,7 +31,15 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.blocking_queue import SendOptions
 
 Later = Coroutine[Any, Any, str]
-INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) SELECT ?, ?, ?, ?, ?, ?, NOW_MS"
+INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) SELECT"
+ONE_ROW = ", ".join("?" for _ in Event._fields)
+COLUMN_LISTS = (
+    "unnest(CAST(? AS text[]), CAST(? AS text[]), CAST(? AS bigint[]), CAST(? AS bytea[]), CAST(? AS bytea[]),"
+    " CAST(? AS text[]))"
+)
+"""On PostgreSQL, a table of events in their order. It takes a list for each field of `Event`."""
+INSERTED_EVENTS_MAX = 1_000
+"""For one statement. SQLite limits its arguments."""
 
 
 class DjangoTask(Protocol):
@@ -115,8 +124,8 @@ class Outbox:
 
         outbox.add(session, orders, Order(id=1), key="42")
 
-        db   a session or connection of SQLAlchemy, or Django's `connection`. A session is flushed first. If it is
-             async, await the result
+        db   a session or connection of SQLAlchemy, or Django's `connection`. A session is flushed first, unless
+             it is `ctx.db` of a batch. If it is async, await the result
         to   a topic, a queue or a job function. The other arguments are those of its `send`, except for `partition`,
              `timestamp_ms` and `every`. A `delay` begins now, by the clock of this process. `unique` is checked when
              the relay sends the job. It can also be a task of `django.tasks`, with the arguments of its `enqueue`
@@ -137,6 +146,10 @@ class Outbox:
                 "The second argument is no topic, queue or job function of this app. Fix: outbox.add(db, topic, …)."
             )
         draft = draft_job(to, *args, **kwargs) if isinstance(to, Queue) else draft_typed_record(to, *args, **kwargs)
+        sends = self._declared.sender.outbox_sends
+        if isinstance(sends, TransactionSends) and sends.holds_events_of(db):
+            event_id = sends.hold_draft(draft, self._checks.check)
+            return _return_later(event_id) if self._database.is_async else event_id
         event = make_event(draft)
         self._checks.check(event)
         return self._store(db, event, draft)
@@ -151,17 +164,18 @@ class Outbox:
             row = event
             if draft is not None and (ids := find_send_ids(connection, self._database)):
                 row = make_event(draft, ids.make_next(draft))
-            self._insert(connection, row)
+            self._insert(connection, [row])
             return row.event_id
 
         return self._database.store_event(db, insert_row, event.topic, self._report_loss)
 
-    def _insert(self, connection: SqlConnection, event: Event) -> None:
-        """Insert the row of an event on a synchronous connection whose transaction has been checked."""
+    def _insert(self, connection: SqlConnection, events: Sequence[Event]) -> None:
+        """Insert the rows of one or more events, in their order, on a connection whose transaction has been checked."""
         self._usage.has_added = True
-        row = add_origin(event, self._declared.sender.app.connection.settings)
-        insert = f"{INSERT} WHERE {WAKE_RELAY}" if connection.dialect == "postgresql" else INSERT
-        table = self._database.tenant_tables.insert(connection, insert, row)
+        settings = self._declared.sender.app.connection.settings
+        for chunk in itertools.batched(events, INSERTED_EVENTS_MAX, strict=False):
+            rows = [add_origin(event, settings) for event in chunk]
+            table = self._database.tenant_tables.insert(connection, *_build_insert(connection.dialect, rows))
         self._check_relay(connection, table)
         self._relay_watch.check_translated_schema(connection, table)
 
@@ -187,3 +201,18 @@ class Outbox:
             raise TypeError('A task needs an outbox in a database of Django. Fix: app.outbox("default").')
         task_result = backend._enqueue_with(partial(self.add, db), task, args, kwargs)
         return str(task_result.id)
+
+
+def _build_insert(dialect: str, rows: Sequence[Event]) -> tuple[str, Sequence[Any]]:
+    """Return the statement that inserts these rows in their order, and its arguments."""
+    condition = f" WHERE {WAKE_RELAY}" if dialect == "postgresql" else ""
+    if len(rows) == 1:
+        return f"{INSERT} {ONE_ROW}, NOW_MS{condition}", rows[0]
+    if dialect == "postgresql":
+        return f"{INSERT} *, NOW_MS FROM {COLUMN_LISTS}{condition}", tuple(map(list, zip(*rows, strict=True)))
+    all_rows = ", ".join(f"({ONE_ROW})" for _ in rows)
+    return f"{INSERT} *, NOW_MS FROM (VALUES {all_rows})", tuple(itertools.chain.from_iterable(rows))
+
+
+async def _return_later(event_id: str) -> str:
+    return event_id

@@ -69,7 +69,7 @@ class TenantTables:
         return self._shared.execute(db, sql, arguments)
 
     def insert(self, db: SqlConnection, insert: str, values: Sequence[Any]) -> Table:
-        """Run the `INSERT … WHERE` of one event in the open transaction of a connection. Return the table that has it.
+        """Run the `INSERT … WHERE` of events in the open transaction of a connection. Return the table that has them.
 
         The application sees only the INSERT, because its tests may count the queries of `add`. But a hook of it may
         set `search_path` just before that. So the INSERT checks the choice, and stores nothing if it was wrong.

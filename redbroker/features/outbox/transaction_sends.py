@@ -6,9 +6,12 @@ those of an async handler take turns, and those of a synchronous one hand their 
 
 That thread may be waiting for another one that sends. So the rows of other threads are deferred until the handler has
 returned. Inserted along with its next send, they could be lost to a savepoint that has nothing to do with them.
+
+The rows of a batch are inserted together, where that makes no difference: see `held_events`.
 """
 
 import contextlib
+import functools
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -21,6 +24,7 @@ from redbroker.client.types import Sent
 from redbroker.features.jobs.app.checked_options import check_waiting_job
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.outbox.events import Draft, Event, draft_job, draft_record, make_event
+from redbroker.features.outbox.held_events import HeldEvents
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
@@ -93,11 +97,14 @@ class TransactionSends:
         self.job_ids: set[str] = set()
         self._declared = declared
         self._database = database
+        self._transaction = transaction
         self._db = transaction.db
         self._turns = turns
         self._thread_id = threading.get_ident()
         self._closed_because: str | None = None
         self._deferred_events: list[Event] = []
+        self._held_events: HeldEvents | None = None
+        self._handler_db: object = None
         self._refusal: Exception | None = None
         self._has_succeeded = False
         self._closing_lock = threading.Lock()  # no event is deferred, and no write refused, after the handler's end
@@ -151,8 +158,37 @@ class TransactionSends:
         key, value, _, nbytes = encode_record(topic, key, value, headers=(), encode_key=None, encode_value=None)
         check_record(stored_topic, ProducerRecord(topic, value, key), nbytes, self.sender.clock.now_ms())
         event = self._make_event(draft_record(self.sender, topic, key, value))
-        self._declared.outbox._insert(self.connection, event)
+        if not self._hold(event):
+            self._declared.outbox._insert(self.connection, [event])
         return True
+
+    @contextlib.contextmanager
+    def hold_events(self, db: object) -> Iterator[None]:
+        """Within the block, hold events until `insert_remaining_events`. `db` is the transaction as the handler has it.
+
+        Not if tenants have outboxes: the handler may change the tenant between two sends.
+        """
+        outbox = self._declared.outbox
+        if outbox is None or self._database.schema.known_layout.has_tenant_tables:
+            yield
+            return
+        self._handler_db = db
+        self._held_events = HeldEvents(functools.partial(outbox._insert, self.connection))
+        with self.connection.show_statements(self._held_events.release_before):
+            yield
+
+    def holds_events_of(self, db: object) -> bool:
+        """Return whether `db` is the handler's transaction, and its next event can be held."""
+        is_open = self._closed_because is None
+        return is_open and self._is_holding() and db == self._handler_db  # not `is`: Django has a proxy for it
+
+    def hold_draft(self, draft: Draft, check: Callable[[Event], None]) -> str:
+        """Hold the event of an `outbox.add` unless `check` raises, and return its id. See `holds_events_of`."""
+        check_outbox(self._declared, self._database)
+        event = self._make_event(draft)
+        check(event)
+        self._store(event)
+        return event.event_id
 
     @contextlib.contextmanager
     def around_blocking_call(self) -> Iterator[None]:
@@ -167,14 +203,16 @@ class TransactionSends:
         finally:
             _BLOCKING_CALL_EVENTS.reset(token)
         for event in events:
-            self._declared.outbox._store(self._db, event)
+            self._store(event)
 
-    def insert_deferred_events(self) -> None:
-        """Accept no more sends, and insert the deferred ones. Call it in the thread of the synchronous handler."""
+    def insert_remaining_events(self) -> None:
+        """Accept no more sends, and insert the held and deferred ones. Call it where the connection can be used."""
         with self._closing_lock:
             self.close()
         for event in self._deferred_events:
-            self._declared.outbox._store(self._db, event)
+            self._store(event)
+        if self._held_events is not None:
+            self._held_events.release()
 
     def refuse_write(self, error: Exception) -> None:
         """Raise the error for a write beside the transaction, unless the handler has succeeded meanwhile."""
@@ -202,7 +240,8 @@ class TransactionSends:
         self._check_open()
         check_outbox(self._declared, self._database)
         if self._turns is not None:
-            await self._turns.run(lambda: self._insert_if_open(event))
+            if not self._hold(event):
+                await self._turns.run(lambda: self._insert_if_open(event))
             return
         events = _BLOCKING_CALL_EVENTS.get()
         if events is not None:
@@ -215,6 +254,23 @@ class TransactionSends:
     def _insert_if_open(self, event: Event) -> None:
         self._check_open()  # the handler may have failed while this send waited for its turn
         self._declared.outbox._store(self._db, event)
+
+    def _store(self, event: Event) -> None:
+        """Hold an event, or insert its row."""
+        if not self._hold(event):
+            self._declared.outbox._store(self._db, event)
+
+    def _hold(self, event: Event) -> bool:
+        """Hold an event if that is possible, and return whether."""
+        if self._held_events is None or not self._is_holding():
+            return False
+        self._held_events.add(event)
+        return True
+
+    def _is_holding(self) -> bool:
+        if self._held_events is None or not self._held_events.is_holding:
+            return False
+        return not self._transaction.has_lazy_savepoint()  # an insert begins it, which releases the held events
 
     def _check_open(self) -> None:
         if self._closed_because is not None:

@@ -561,7 +561,7 @@ def test_what_cannot_work_is_refused_at_the_declaration(engine: sa.Engine) -> No
     async def bill_async(event: Any) -> None: ...
 
     refused: list[tuple[dict[str, Any], Any, str]] = [
-        ({"inbox": inbox, "batch": 5}, print, "batch and inbox"),
+        ({"inbox": inbox, "batch": 5}, bill_async, "write `def`"),
         ({"inbox": inbox, "exactly_once": True}, print, "remove exactly_once"),
         ({"inbox": inbox, "to": "invoices"}, print, "declare app.outbox"),
         ({"inbox": inbox}, bill_async, "write `def`"),

@@ -74,6 +74,15 @@ class LeftRecords:
         self.keep_together(records[:middle])
         self.keep_together(records[middle:])
 
+    def isolate(self, records: Sequence[ConsumerRecord], index: int, *, splits_rest: bool) -> None:
+        """Let the record at `index` run alone, between a call with those before it, and one or two with the rest."""
+        self.keep_together(records[:index])
+        self.keep_together([records[index]])
+        if splits_rest:
+            self.split(records[index + 1 :])
+        else:
+            self.keep_together(records[index + 1 :])
+
     def raise_if_any(self) -> None:
         """Raise `NotDone` with the records that are left, if there are any.
 

@@ -5,6 +5,9 @@
 A record fails by `BatchRecord.fail`, by its result, or by an exception of a call in which it is alone. After any other
 exception, the records run again in halves: see `batch_parts.py`. If a record waits, the later ones of its key are not
 done either, although the handler has had them.
+
+With `inbox=`, a call is one transaction, which any failure rolls back. A record can fail there because of another one:
+that has aborted the transaction, or its changes were flushed late. So a failure counts only if the record was alone.
 """
 
 import asyncio
@@ -29,15 +32,15 @@ from redbroker.app.handlers.batch_context import (
     end_records,
 )
 from redbroker.app.handlers.call.batch_parts import LeftRecords
-from redbroker.app.handlers.call.batch_results import BatchResults
+from redbroker.app.handlers.call.batch_results import BatchResults, ResultMatcher
 from redbroker.app.handlers.call.failed_attempts import FailedRecord
 from redbroker.app.handlers.call.processor import CallParts, Processor
 from redbroker.app.handlers.call.send_memory import CallSends
+from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.partition_work import Failure, NotDone
 from redbroker.app.sending.queued_result import QueuedResult
 from redbroker.base.errors import KafkaError
-from redbroker.base.folded_log import Reminders
 from redbroker.base.types import TopicPartition
 from redbroker.client.failure_headers import find_earlier_attempts
 from redbroker.client.tracing import record_error
@@ -47,10 +50,7 @@ log = logging.getLogger(__name__)
 
 SENDS_AT_ONCE = 500
 SPLIT = "%s has failed with %d records, and is called with halves of them, to find those that fail: %s"
-RETURNED_NONE = (
-    "%s returned None, so its batch is done without results for %s. Fix: return a list with one result or None for each"
-    " record."
-)
+ISOLATED = "%s is rolled back with %d records, because one has failed, which now runs alone: %s"
 
 
 class NoteCall(Protocol):
@@ -92,7 +92,8 @@ class BatchProcessor(Processor):
         self._handler = parts.functions.first
         self._note_call = note_call
         self._choose_key = parts.outages.choose_key
-        self._reminders = Reminders(log)
+        self._result_matcher = ResultMatcher(self._handler.name, parts.subscription.options["to"])
+        self._has_inbox = parts.subscription.options["inbox"] is not None
 
     async def process(self, records: list[ConsumerRecord]) -> None:
         """Wait until these records of one partition may run, handle them, and return when all are done.
@@ -181,12 +182,17 @@ class BatchProcessor(Processor):
         context = BatchContext(records, group, sender.send, self._sender.app)
         values = [decoded.value for _, decoded in batch]
         returned: dict[BatchRecord, Any] = {}
+        handled = records
         batch_error = None
         began = self._outages.begin_call(self._handler)
         earlier_inbox_skips = self._counts.inbox_skipped
         try:
             with fork_scope():  # what the handler gives Sentry about one record must not stick to the others
-                returned = self._match_results(records, await self._handler.run(values, context, results, sends))
+                outcome = await self._handler.run(values, context, results, sends)
+            if self._has_inbox:  # it has stored the results, and returns the records that it has not skipped
+                handled = () if outcome is SKIPPED else outcome
+            else:
+                returned = self._result_matcher.match(records, outcome)
             if results is not None:
                 results.close()
                 await self._dry_run_shared_sends(results, records)
@@ -201,24 +207,7 @@ class BatchProcessor(Processor):
             sends.remember()  # before a record leaves for a retry topic
         # An inbox skips duplicates. A call that has skipped work does not show that an outage is over.
         shows_success = batch_error is None and self._counts.inbox_skipped == earlier_inbox_skips
-        return EndedCall(records, results, returned, batch_error, began, shows_success)
-
-    def _match_results(self, records: Sequence[BatchRecord], returned: Any) -> dict[BatchRecord, Any]:
-        """Return the result for `to` of each record that has one. Raises TypeError if the list does not fit."""
-        topic = self._subscription.options["to"]
-        if topic is None:
-            return {}
-        if returned is None:
-            if any(record.error is None for record in records):
-                self._reminders.warn(RETURNED_NONE, self._handler.name, topic)
-            return {}
-        if not isinstance(returned, list | tuple) or len(returned) != len(records):
-            description = f"{len(returned)} results" if isinstance(returned, list | tuple) else type(returned).__name__
-            raise TypeError(
-                f"{self._handler.name} returned {description} for {len(records)} records. Fix: return a list with one"
-                " result or None for each record, or send with ctx.send(…)."
-            )
-        return {record: value for record, value in zip(records, returned, strict=True) if value is not None}
+        return EndedCall(handled, results, returned, batch_error, began, shows_success)
 
     # --- an exception of the handler -----------------------------------------------------------------------------
 
@@ -227,6 +216,10 @@ class BatchProcessor(Processor):
         error = call.error
         if error is None:
             self._note_call(has_raised=False)
+            return
+        if self._has_inbox and any(record.error is not None for record in call.records):
+            self._note_call(has_raised=False)  # only to roll back
+            self._isolate_failure(call.records, left)
             return
         is_outage = await self._outages.may_be_outage(error)
         if not is_outage:
@@ -242,16 +235,30 @@ class BatchProcessor(Processor):
                 arguments = (self._handler.name, len(call.records), format_reason(error))
                 self._chain.failure_log.add(log, logging.INFO, error, SPLIT, *arguments)
 
+    def _isolate_failure(self, records: Sequence[BatchRecord], left: LeftRecords) -> None:
+        """Take back the failures in a transaction with several records, and let the first failed one run alone."""
+        if len(records) == 1:
+            return
+        errors = {index: record.error for index, record in enumerate(records) if record.error is not None}
+        first_index = min(errors)
+        left.isolate([record._stored for record in records], first_index, splits_rest=len(errors) > 1)
+        for record in records:
+            record.error = None
+        arguments = (self._handler.name, len(records), format_reason(errors[first_index]))
+        self._chain.failure_log.add(log, logging.INFO, errors[first_index], ISOLATED, *arguments)
+
     def _must_wait_together(self, records: Sequence[BatchRecord], error: Exception) -> bool:
         """Return whether all records of a call use an attempt, because its halves must not run at once.
 
         A timeout does not undo the work, which may go on in a thread or in the database. So further calls would do it a
         second time. Only records that are being retried anyway run again at once, and only while no timed-out call
-        still runs, or ever more threads would hang.
+        still runs, or ever more threads would hang. With an inbox, the work of a call that has ended is rolled back.
         """
         if not isinstance(error, TimeoutError):
             return False
-        return self._chain.threads.late_call_count > 0 or all(record.attempt == 1 for record in records)
+        if self._chain.threads.late_call_count > 0:
+            return True
+        return not self._has_inbox and all(record.attempt == 1 for record in records)
 
     # --- the fate of each record ---------------------------------------------------------------------------------
 

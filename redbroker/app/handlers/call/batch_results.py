@@ -1,25 +1,57 @@
-"""What one call of a batch handler sends with `exactly_once`.
+"""What one call of a batch handler returns for `to`, and what it sends with `exactly_once`.
 
-A send within `with record:` belongs to that record, and is discarded if the record fails. Any other one belongs to the
-batch. It may be the result of any record, so it can be stored only if no record fails.
+Such a send within `with record:` belongs to that record, and is discarded if the record fails. Any other one belongs to
+the batch. It may be the result of any record, so it can be stored only if no record fails.
 """
 
+import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.handlers.batch_context import CURRENT_BLOCK, BatchRecord
 from redbroker.app.sending.delayed_job import StoreJob
 from redbroker.app.sending.result_buffer import Encoder, ResultBuffer, Results, StoreStatus
+from redbroker.base.folded_log import Reminders
 
 if TYPE_CHECKING:
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.client.types import Sent
 
+log = logging.getLogger(__name__)
 
+RETURNED_NONE = (
+    "%s returned None, so its batch is done without results for %s. Fix: return a list with one result or None for each"
+    " record."
+)
 NO_RECORD = (
     "With exactly_once=True, a job with delay=, at= or unique= must belong to one record of the batch: the next attempt"
     " may have other records, and could not recognise it. Fix: send it within `with record:`."
 )
+
+
+class ResultMatcher:
+    """Assigns what the handler with this name returns to its records. `topic` is the option `to`."""
+
+    def __init__(self, handler_name: str, topic: str | None) -> None:
+        self._handler_name = handler_name
+        self._topic = topic
+        self._reminders = Reminders(log)
+
+    def match(self, records: Sequence[BatchRecord], returned: Any) -> dict[BatchRecord, Any]:
+        """Return the result for `to` of each record that has one. Raises TypeError if the list does not fit."""
+        if self._topic is None:
+            return {}
+        if returned is None:
+            if any(record.error is None for record in records):
+                self._reminders.warn(RETURNED_NONE, self._handler_name, self._topic)
+            return {}
+        if not isinstance(returned, list | tuple) or len(returned) != len(records):
+            description = f"{len(returned)} results" if isinstance(returned, list | tuple) else type(returned).__name__
+            raise TypeError(
+                f"{self._handler_name} returned {description} for {len(records)} records. Fix: return a list with one"
+                " result or None for each record, or send with ctx.send(…)."
+            )
+        return {record: value for record, value in zip(records, returned, strict=True) if value is not None}
 
 
 class BatchResults(Results):

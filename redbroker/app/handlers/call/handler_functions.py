@@ -52,7 +52,7 @@ def _create_handler(function: Callable[..., Any], subscription: Subscription, ch
     """
     inbox = subscription.options["inbox"]
     if inbox is not None:
-        function = inbox._wrap_handler(function, subscription.options["to"])
+        function = inbox._wrap_handler(function, subscription.options["to"], is_batch=subscription.batch is not None)
     handler = chain.create_handler(function, subscription.timeout_s, subscription.context_class)
     handler.may_run_again = True  # if it fails because Redis refuses a send, its record waits and uses no attempt
     return handler

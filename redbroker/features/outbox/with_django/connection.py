@@ -103,6 +103,13 @@ class DjangoConnection(SqlConnection):
 
         return self._db.execute_wrapper(check_and_run)
 
+    def show_statements(self, look: Callable[[str], None]) -> AbstractContextManager[object]:
+        def look_and_run(run: Callable[..., Any], sql: object, *args: Any, **kwargs: Any) -> Any:
+            look(str(sql))
+            return run(sql, *args, **kwargs)
+
+        return self._db.execute_wrapper(look_and_run)
+
     def call_at_commit(self, callback: Callable[[], None]) -> None:
         if self._db.in_atomic_block and not is_in_test_case(self._db):  # a test may count the callbacks
             self._db.on_commit(callback)

@@ -29,6 +29,10 @@ class AtomicBlock:
     db: BaseDatabaseWrapper
     connection: DjangoConnection
 
+    def has_lazy_savepoint(self) -> bool:
+        """Return False: Django sets each savepoint at once."""
+        return False
+
     def flush(self) -> None:
         """Do nothing: Django writes each change at once."""
 

@@ -16,7 +16,7 @@ from redbroker.features.outbox.with_sqlalchemy.internals import (
     can_raise_as_own_error,
     raise_as_own_error,
 )
-from redbroker.features.outbox.with_sqlalchemy.writes import check_statement, track_writes
+from redbroker.features.outbox.with_sqlalchemy.writes import LOOK, check_statement, track_writes
 
 KNOWN_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pg8000")
 """The drivers for PostgreSQL with which `count_rows` works."""
@@ -107,6 +107,14 @@ class SqlalchemyConnection(SqlConnection):
         """Call `check` before each statement from now on, until the `Connection` is closed."""
         call_around_statements(self._db, check)
         return contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def show_statements(self, look: Callable[[str], None]) -> Iterator[None]:
+        vars(self._db)[LOOK] = look
+        try:
+            yield
+        finally:
+            del vars(self._db)[LOOK]
 
     def call_at_commit(self, callback: Callable[[], None]) -> None:
         writes = track_writes(self._db)

@@ -26,6 +26,9 @@ class SessionTransaction:
     db: Session
     connection: SqlalchemyConnection
 
+    def has_lazy_savepoint(self) -> bool:
+        return self.db.in_nested_transaction()
+
     def flush(self) -> None:
         self.db.flush()
 

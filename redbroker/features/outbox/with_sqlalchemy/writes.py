@@ -18,6 +18,8 @@ from redbroker.features.outbox.other_writes import find_handler_connection, is_w
 
 WRITES = "_redbroker_writes"
 """An attribute that we add to a `Connection`. Its `info` would return to the pool."""
+LOOK = "_redbroker_look"
+"""An attribute that we add to a `Connection`: a function that gets each of its statements before it runs."""
 HAS_COMMITTED = "_redbroker_has_committed"
 """An attribute that we add to a session or connection at its first commit."""
 BESIDE_HANDLER = (
@@ -85,9 +87,13 @@ def listen_to_writes() -> None:
 def check_statement(_cursor: object, sql: str, *arguments_and_context: Any) -> None:
     """Note a write, or refuse it. Its commit would be too late: it may wait for a lock of the handler for ever."""
     context = arguments_and_context[-1]
-    if context is None or not is_write(sql):
+    if context is None:
         return
     connection = context.root_connection
+    if look := vars(connection).get(LOOK):
+        look(sql)
+    if not is_write(sql):
+        return
     if _is_beside_handler(connection):
         refuse_write(BESIDE_HANDLER)
     writes = track_writes(connection)
