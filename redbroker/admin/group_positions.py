@@ -17,6 +17,7 @@ from redbroker.engine.rules.group_position import GroupPosition
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.engine.interface import ClientDoneJournals
 
 METADATA_MAX = 4_096
 """Unless the cluster sets a lower limit."""
@@ -61,7 +62,8 @@ async def store_positions(
         metadata = {}
         for partition, position in positions.items():
             ledger = ledgers.get(partition, "")
-            word = await store_note(cluster, name, partition, position, room=metadata_max - len(ledger) - 1)
+            room = metadata_max - len(ledger) - 1
+            word = await store_note(cluster.done_journals, name, partition, position, room=room)
             metadata[partition] = f"{word} {ledger}".strip()
         await cluster.move_offsets(name, offsets, planned=planned, share=False, metadata=metadata)
 
@@ -74,7 +76,7 @@ async def store_positions(
 
 
 async def store_note(
-    cluster: Cluster, name: str, partition: TopicPartition, position: GroupPosition, *, room: int
+    journals: ClientDoneJournals, name: str, partition: TopicPartition, position: GroupPosition, *, room: int
 ) -> str:
     """Return the word for a commit's metadata that says which records after the offset are done, or "" if none is.
 
@@ -84,11 +86,11 @@ async def store_note(
     if position.done is None:
         return ""
     word = format_done(position.offset, position.done.pack())
-    if len(word) <= room or not cluster.done_journals.is_supported:
+    if len(word) <= room or not journals.is_supported:
         return word
     pointer = position.build_pointer(create_name())
     entry = JournalEntry.from_note(position.done).pack()
-    if not await cluster.done_journals.append(name, partition, pointer.name, 0, entry):
+    if not await journals.append(name, partition, pointer.name, 0, entry):
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"Too many records wait in {partition} to store which are done.")
     return pointer.format(position.offset)
 

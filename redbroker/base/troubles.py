@@ -30,6 +30,8 @@ LONG_CALL = "long_call"
 """The cause of a call that may hang, or may only be slow. It is listed, but needs no person."""
 OLD_TABLES = "old tables"
 """The cause of protection that is missing until a database is migrated. The work itself goes on."""
+RESTORED = "restored"
+"""The cause of records that run again, because their database has gone back. It is listed, but needs no person."""
 RETRIES = "retries"
 """The cause of work that has failed often, and waits in Redis for its next attempt."""
 

@@ -14,6 +14,7 @@ from redbroker.app.handlers.commit.resent_events import ResentEvents
 from redbroker.app.handlers.commit.reset_limits import ResetLimits
 from redbroker.app.handlers.due_times import DueTimes
 from redbroker.app.handlers.earlier_attempts import restore_failure
+from redbroker.app.handlers.handler_inbox import DatabaseWatch
 from redbroker.app.handlers.order.executor import Executor
 from redbroker.app.handlers.order.item import Key
 from redbroker.app.handlers.order.record_loader import RecordLoader
@@ -54,6 +55,7 @@ class RecordReader:
         resent_events: ResentEvents,
         reset_limits: ResetLimits,
         buffer: ResultBuffer | None,
+        database_watch: DatabaseWatch | None,
     ) -> None:
         self._subscription = subscription
         self._consumer = consumer
@@ -68,6 +70,7 @@ class RecordReader:
         self._resent_events = resent_events
         self._reset_limits = reset_limits
         self._buffer = buffer
+        self._database_watch = database_watch
         self._due_times = DueTimes(consumer, subscription.retry, clock)
         self._poll_records_max = max(consumer.config.max_poll_records, subscription.batch or 1)
         self._last_poll: list[ConsumerRecord] = []
@@ -233,6 +236,9 @@ class RecordReader:
         if partition not in self._executor.partitions:
             backlog = self._executor.add_partition(partition, record.offset)
             self._done_notes.begin(partition, record.offset, backlog)
+        if self._database_watch is not None and self._database_watch.was_given_up(partition, record):
+            self._done_notes.pass_over_unnoted(partition, end_offset)
+            return
         key = record.key or self._choose_key(record)  # that is for records without a key
         if partition in self._done_notes.catching_up:  # the previous owner's commit describes records from here on
             is_done = await self._done_notes.pass_over(partition, record, end_offset)
@@ -267,12 +273,14 @@ class RecordReader:
     async def _begin_commits_without_records(self) -> None:
         """Let the next commit include the partitions that need one, although they have had no record for a handler.
 
-        Their commit does not say yet what `auto_offset_reset` must not skip, or lags behind transaction markers.
+        Their commit does not say yet what `auto_offset_reset` must not skip, or lags behind transaction markers. With
+        an inbox, each owner commits, because that compares its database with the group's.
         """
         for partition in self._partitions_without_records - self._commits.partitions.keys():
             if partition not in self._partitions_without_records:  # revoked during an earlier round of this loop
                 continue
-            if self._lacks_reset_limit(partition) or self._has_passed_only_markers(partition):
+            needs_comparison = self._database_watch is not None and self._consumer.at_end(partition)
+            if needs_comparison or self._lacks_reset_limit(partition) or self._has_passed_only_markers(partition):
                 await self._commits.start(partition, self._consumer.polled_to(partition))
                 self._consumer._fetcher.arrived.set()  # wakes the task that commits
 

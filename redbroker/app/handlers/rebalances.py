@@ -138,10 +138,10 @@ class Rebalances(RebalanceListener):
 
     # --- at a stop -----------------------------------------------------------------------------------------------
 
-    async def finish_calls(self) -> dict[TopicPartition, int]:
+    async def finish_calls(self, drain_s: float) -> dict[TopicPartition, int]:
         """Start no more handlers, give running ones `drain_s` to finish, and return the offsets to commit."""
         with self._warn_of_interrupted():
-            return await self._executor.close(self._subscription.drain_s)
+            return await self._executor.close(drain_s)
 
     def save_restart_positions(self, done_offsets: dict[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Remember where each partition continues when the failed subscription restarts. Return the offsets to commit.

@@ -5,6 +5,7 @@ consumer ──► RecordReader ──► Executor ──► RecordProcessor or 
 """
 
 import asyncio
+import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -39,6 +40,7 @@ from redbroker.app.handlers.commit.skipped_events import SkippedEvents
 from redbroker.app.handlers.committer import Committer
 from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.due_steps import DueSteps
+from redbroker.app.handlers.handler_inbox import SEAL_CHARACTERS
 from redbroker.app.handlers.health import SubscriptionHealth
 from redbroker.app.handlers.key_reporter import KeyReporter
 from redbroker.app.handlers.order.executor import Executor
@@ -111,6 +113,11 @@ class SubscriptionRunner(Runner):
         self.consumer = consumer
         super().__init__(consumer)
         self._run_task: asyncio.Task[Any] | None = None
+        inbox = subscription.options["inbox"]
+        self._database_watch = None
+        # The Redis of a test is always new, and its database may be within a transaction that only the test sees.
+        if inbox is not None and not instance.under_test:
+            self._database_watch = inbox._watch_database(subscription, connection, consumer)
 
         # Committing. Some parts need each other, so they get a lambda that finds the later one.
         transactions = MemberTransactions(consumer.config, consumer.commits, instance.producer, REJECTIONS)
@@ -124,6 +131,7 @@ class SubscriptionRunner(Runner):
             engine.done_journals,
             self._skipped_events,
             connection._bookkeeping,
+            reserved_characters=0 if self._database_watch is None else SEAL_CHARACTERS,
         )
         self.buffer = self._make_buffer(sender, transactions, instance.producer.config.buffer_bytes)
         """The results that wait for a transaction, with `exactly_once`."""
@@ -195,7 +203,8 @@ class SubscriptionRunner(Runner):
         """Handle records until this task is cancelled. Raises the error that stops the subscription."""
         self._run_task = asyncio.current_task()
         CURRENT_WAITS.set(self._schema_waits)
-        async with self._group_start.prepare():
+        watch = self._database_watch
+        async with self._group_start.prepare(), contextlib.nullcontext() if watch is None else watch.prepare():
             await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
@@ -204,7 +213,7 @@ class SubscriptionRunner(Runner):
         group = self.subscription.group
         self.consumer._fetcher.reset_exceptions = self._reset_limits  # where `auto_offset_reset` must skip nothing
         self.consumer.subscribe([topic], pattern=build_retry_pattern(topic, group), listener=self.rebalances)
-        loops = (
+        loops = [
             self.reader.run(),
             self._committer.run(),
             self.executor.wait_for_failure(),
@@ -213,13 +222,15 @@ class SubscriptionRunner(Runner):
             self._outage_reporter.run(),
             self._key_reporter.run(),
             *self._group_start.list_watches(),
-        )
+        ]
+        if self._database_watch is not None:
+            loops.append(self._database_watch.run())
         return [self._supervisor.start(loop) for loop in loops]
 
     async def _drain(self) -> None:
         """Stop reading, let running handlers finish within `drain_s`, and commit what is done."""
         await self._supervisor.stop()
-        offsets = await self.rebalances.finish_calls()
+        offsets = await self.rebalances.finish_calls(self._choose_drain_s())
         self._chain.close()
         await self.outages.close()
         self._read_limits.update({})  # takes its partitions off the list of problems
@@ -228,6 +239,11 @@ class SubscriptionRunner(Runner):
         await self.rebalances.commit_last(offsets)
         if self.buffer is not None:
             await self.buffer.close()
+
+    def _choose_drain_s(self) -> float:
+        """Return how long running handlers may take. On a database that does not fit the group, none can finish."""
+        is_in_vain = self._database_watch is not None and self._database_watch.is_leaving
+        return 0 if is_in_vain else self.subscription.drain_s
 
     # --- what the app asks ---------------------------------------------------------------------------------------
 
@@ -374,6 +390,7 @@ class SubscriptionRunner(Runner):
             restart_positions=restart_positions,
             skipped_events=self._skipped_events,
             done_notes=self._done_notes,
+            database_watch=self._database_watch,
         )
 
     def _make_chain(self, instance: RunningInstance, hooks: Sequence[Hook], clock: Clock) -> Chain:
@@ -464,6 +481,7 @@ class SubscriptionRunner(Runner):
             send_memory=self.send_memory,
             dead_letters=dead_letters,
             problems=self.failed_work,
+            database_watch=self._database_watch,
         )
         if subscription.batch is not None:
             return BatchProcessor(parts, note_call=self.executor.note_batch_call)
@@ -487,6 +505,7 @@ class SubscriptionRunner(Runner):
             resent_events=ResentEvents(self._engine, self.subscription, self._skipped_events.ledgers),
             reset_limits=self._reset_limits,
             buffer=self.buffer,
+            database_watch=self._database_watch,
         )
 
     def _make_rebalances(self, restart_positions: dict[TopicPartition, OffsetAndMetadata]) -> Rebalances:

@@ -660,7 +660,7 @@ class Instance:
             RestartableRunner(make_runner, self._storage_outage, self.connection._troubles) for make_runner in factories
         ]
         for restartable in self._restartable_runners:
-            work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
+            work = restartable.run() if self.restarts_failed_runners else restartable.run_until_failure()
             self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")
             self._supervise(restartable.watch.run(), "Stalls are not reported until the app restarts")
 

@@ -7,9 +7,10 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from redbroker.app.calls.handler import LATE_CALLS_MAX
+from redbroker.app.calls.runner import Runner, StartAgainError
 from redbroker.app.calls.threads import Threads
 from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
@@ -18,9 +19,6 @@ from redbroker.base.error_text import LoggedTracebacks, format_error
 from redbroker.base.progress import RERUN_CAUSES, DueStep, RerunCause
 from redbroker.base.tracebacks import release_frames
 from redbroker.base.troubles import Troubles
-
-if TYPE_CHECKING:
-    from redbroker.app.calls.runner import Runner
 
 log = logging.getLogger(__name__)
 
@@ -83,6 +81,17 @@ class RestartableRunner:
             due_steps.append(DueStep("run", partition=None, reason="it stops after a failure"))
         return due_steps
 
+    async def run_until_failure(self) -> None:
+        """Run the runner until cancelled, and replace it whenever it asks for that. Raises its failure."""
+        task = asyncio.current_task()
+        while True:
+            try:
+                return await self.runner.run()
+            except StartAgainError:
+                if task is not None and task.cancelling():  # the app stops anyway
+                    raise asyncio.CancelledError from None
+            self._replace_runner()
+
     async def run(self) -> None:
         """Run the runner until cancelled. If it fails, log that, and replace it by a new one after a backoff.
 
@@ -96,7 +105,7 @@ class RestartableRunner:
             began_s = now_s()
             watching = asyncio.create_task(self._clear_failure_when_working())
             try:
-                return await self.runner.run()
+                return await self.run_until_failure()
             except Exception as error:
                 # Keep the thread pools of failed runners that still have calls running past their time limit.
                 self._hanging_pools = [
@@ -118,11 +127,14 @@ class RestartableRunner:
             finally:
                 watching.cancel()
             await asyncio.sleep(delay_s)
-            self._earlier_reruns += self.runner.count_reruns()
-            self._earlier_reruns["restart"] += 1
-            next_runner = self._make_runner()
-            next_runner.take_over(self.runner)
-            self.runner = next_runner
+            self._replace_runner()
+
+    def _replace_runner(self) -> None:
+        self._earlier_reruns += self.runner.count_reruns()
+        self._earlier_reruns["restart"] += 1
+        next_runner = self._make_runner()
+        next_runner.take_over(self.runner)
+        self.runner = next_runner
 
     async def _clear_failure_when_working(self) -> None:
         """Set `failure` to None once the runner has been in its group for `WORKED_S` without failing again."""

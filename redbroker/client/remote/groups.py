@@ -142,6 +142,16 @@ class RemoteGroups:
             self._cached_groups.clear()
         self._cached_groups[name] = CachedGroup(self._settings.model_copy(update=overrides), time.monotonic())
 
+    async def list_read_topics(self, name: str) -> set[str]:
+        """Return the topics that the members of a consumer group have subscribed to by name."""
+        async with self._brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
+            response = await self._brokers.ask("consumer_group_describe", to=coordinator, group_ids=[name])
+            [group] = response.groups
+            if group.error_code == ErrorCode.GROUP_ID_NOT_FOUND:
+                return set()
+            self._brokers.check(group, (Permission.DESCRIBE_GROUP, name))
+        return {topic for member in group.members for topic in member.subscribed_topic_names}
+
     async def list(self, types: Collection[str] = (), states: Collection[str] = ()) -> Sequence[ListedGroup]:
         """Return the groups of all brokers, sorted by name. Empty `types` or `states` mean all."""
         groups = {}

@@ -36,7 +36,7 @@ from redbroker.engine.log.log import gather_results
 from redbroker.engine.reports.activity import LIMITS
 from redbroker.engine.rules import classic_group
 from redbroker.engine.rules.assigned_group import AssignedGroup, HeartbeatResponse
-from redbroker.engine.rules.consumer_group import ConsumerHeartbeat
+from redbroker.engine.rules.consumer_group import ConsumerGroup, ConsumerHeartbeat
 from redbroker.engine.rules.group import Delayed, Group, GroupContext, Refresh
 from redbroker.engine.rules.later_group import LaterGroup
 from redbroker.engine.rules.share_group import ShareGroup, ShareHeartbeat
@@ -339,6 +339,13 @@ class Groups:
         """
         await self.catch_up(names)
         return await gather_results(map(self.get, names))
+
+    async def list_read_topics(self, name: str) -> set[str]:
+        """Return the topics that the members of a consumer group have subscribed to by name."""
+        await self.catch_up([name])
+        group = await self.get(name)
+        members = group.members.values() if isinstance(group, ConsumerGroup) else ()
+        return {topic for member in members for topic in member.topics}
 
     async def delete(self, names: Sequence[str]) -> list[KafkaError | None]:
         """Delete empty groups and their offsets. Returns NON_EMPTY_GROUP, GROUP_ID_NOT_FOUND or None for each."""

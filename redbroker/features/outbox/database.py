@@ -46,6 +46,13 @@ class Database(ABC):
         self.source = source
         self.schema = schema
         self.tenant_tables = TenantTables(schema)
+        self.doubt_listeners: set[Callable[[], None]] = set()
+        """They are called, in any thread, when there is a sign that the database may have been replaced."""
+
+    def note_doubt(self) -> None:
+        """Tell the groups of an inbox to look whether their database has gone back."""
+        for listener in self.doubt_listeners.copy():
+            listener()
 
     @property
     @abstractmethod
@@ -147,8 +154,12 @@ class Statements:
 
     async def call[T](self, function: Callable[[SqlConnection], T]) -> T:
         """Call a function with a synchronous connection, which is discarded if it raises. Return its result."""
-        async with self._lock, asyncio.timeout(STATEMENT_S):
-            return await self._call(function)
+        try:
+            async with self._lock, asyncio.timeout(STATEMENT_S):
+                return await self._call(function)
+        except Exception:
+            self._database.note_doubt()  # a restore or a failover ends the connections
+            raise
 
     async def close(self) -> None:
         """Give up the connections that are kept between statements, and end the threads."""

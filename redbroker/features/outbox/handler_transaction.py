@@ -19,9 +19,9 @@ from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.sending.app_loop import AROUND_BLOCKING_CALL
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.callables import unwrap_layers
-from redbroker.features.outbox.connection import SqlConnection
-from redbroker.features.outbox.dialects import execute_insert
-from redbroker.features.outbox.inbox_marks import InboxEvent, Mark, delete_marks, insert_marks
+from redbroker.features.outbox.connection import Rows, SqlConnection
+from redbroker.features.outbox.dialects import execute
+from redbroker.features.outbox.inbox_marks import CURRENT_GUARD, InboxEvent, Mark, delete_marks, insert_marks
 from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
 from redbroker.features.outbox.send_ids import SendIds
 from redbroker.features.outbox.transaction_guard import (
@@ -116,7 +116,7 @@ class TransactionalHandler:
                     result = self._call_sync(transaction, value, context, ids)
                     self._prepare_commit(transaction, new_marks)
                 _check_not_abandoned(outer_call)
-        self._count_skips(marks, new_marks)
+        self._note_commit(marks, new_marks)
         return result if new_marks else SKIPPED
 
     async def _run_async(self, value: Any, context: Any) -> object:
@@ -129,7 +129,7 @@ class TransactionalHandler:
                 with watch_transaction(transaction.sync.connection, self._handler.name):
                     result = await self._call_async(transaction, value, context, ids)
                     await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, new_marks))
-        self._count_skips(marks, new_marks)
+        self._note_commit(marks, new_marks)
         return result if new_marks else SKIPPED
 
     def _make_marks(self, context: Any) -> list[Mark]:
@@ -150,16 +150,24 @@ class TransactionalHandler:
         schema = self._database.schema
         has_sentinel = False
 
-        def insert_row(row_connection: SqlConnection, sql: str, arguments: Sequence[Any]) -> bool:
+        def run_listed(row_connection: SqlConnection, sql: str, arguments: Sequence[Any]) -> Rows:
             nonlocal has_sentinel
             # Without a shared schema, the application chooses the table. It may do so when a cursor is opened.
             has_shared_schema = schema.load_layout(row_connection).shared_schema is not None
             has_sentinel = has_shared_schema and can_begin_with_sentinel(row_connection)
-            run = begin_with_sentinel if has_sentinel else execute_insert
+            run = begin_with_sentinel if has_sentinel else execute
             return run(row_connection, sql, arguments)
 
         self._database.call_in_transaction(transaction.db, lambda _: None)  # raises if each statement would commit
-        new_marks = insert_marks(schema, connection, marks, self._inbox._keep_ms, is_shared=True, insert_row=insert_row)
+        new_marks = insert_marks(
+            schema,
+            connection,
+            marks,
+            self._inbox._keep_ms,
+            is_shared=True,
+            run_listed=run_listed,
+            guard=CURRENT_GUARD.get(),
+        )
         if not new_marks:
             if has_sentinel:
                 remove_sentinel(connection)
@@ -178,8 +186,10 @@ class TransactionalHandler:
         if not sentinel_prevents_commit(connection):
             insert_marks(self._database.schema, connection, new_marks, self._inbox._keep_ms, is_shared=True)
 
-    def _count_skips(self, marks: Sequence[Mark], new_marks: Sequence[Mark]) -> None:
-        """Count the events that were known. Call this after the commit, because a failed call is repeated."""
+    def _note_commit(self, marks: Sequence[Mark], new_marks: Sequence[Mark]) -> None:
+        """Tell the guard of the commit, and count the events that were known. A call that has failed is repeated."""
+        if guard := CURRENT_GUARD.get():
+            guard.note_commit(marks, new_marks)
         new_events = {id(mark.event) for mark in new_marks}
         for mark in marks:
             if id(mark.event) not in new_events:

@@ -31,8 +31,12 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.app.wiring.connection import Connection
+    from redbroker.client.connection import Connection as ClientConnection
+    from redbroker.client.consumer.consumer import Consumer
     from redbroker.client.types import ConsumerRecord
     from redbroker.features.jobs.app.worker import Target
+    from redbroker.features.outbox.group_watch import GroupWatch
+    from redbroker.features.outbox.inbox_groups import InboxGroups
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +56,7 @@ class Inbox:
         self._database = create_database(database)
         self._keep_ms = to_ms("keep", keep, min_ms=1_000, max_ms=TIMEDELTA_MS_MAX)
         self._declared = declared
+        self._groups: InboxGroups | None = None
         declared.inboxes.append(self)
         add_database(declared, self._database)
 
@@ -105,6 +110,16 @@ class Inbox:
 
         handler_class = TransactionalBatchHandler if is_batch else TransactionalHandler
         return handler_class(function, self._declared, self._database, inbox=self, to=to).build_function()
+
+    def _watch_database(
+        self, subscription: Subscription, connection: ClientConnection, consumer: Consumer
+    ) -> GroupWatch:
+        """Return what ties the commits of a new runner to this database."""
+        from redbroker.features.outbox.inbox_groups import InboxGroups  # a process that only sends needs none
+
+        if self._groups is None or self._groups.engine is not connection.engine:
+            self._groups = InboxGroups(self._declared, connection, self._database, self._keep_ms)
+        return self._groups.create_watch(subscription, consumer)
 
     def _wrap_job(self, target: Target) -> Callable[..., Any]:
         """Return a function that runs a job in a transaction. Raises TypeError if it does not fit the database."""
@@ -227,7 +242,23 @@ class Inbox:
         from redbroker.features.outbox.inbox_cleaner import InboxCleaner  # a process that only sends needs none
 
         keep_ms = min(inbox._keep_ms for inbox in self._declared.inboxes)
-        return InboxCleaner(connection.engine, self._declared, self._database, keep_ms, self._list_row_ids).run()
+        cleaner = InboxCleaner(
+            connection.engine,
+            self._declared,
+            self._database,
+            keep_ms,
+            list_row_ids=self._list_row_ids,
+            is_behind=self._is_database_behind,
+        )
+        return cleaner.run()
+
+    async def _is_database_behind(self) -> bool:
+        """Return whether the database lacks something that a group has committed. Inboxes can share a table."""
+        for inbox in self._declared.inboxes:
+            groups = inbox._groups if inbox._database.source == self._database.source else None
+            if groups is not None and await groups.is_database_behind():
+                return True
+        return False
 
     def _list_row_ids(self, subscription: Subscription | None, record: ConsumerRecord) -> set[str]:
         """Return the ids of all rows by which an inbox of this app may recognise a stored record, or else a job."""

@@ -7,19 +7,20 @@ A duplicate can wait for longer than `keep`: behind a failed record of its key, 
 
 Only those rows are renewed, so a key that waits for months does not let the inbox grow.
 
+After a restore, the commits are ahead of the database until the group has returned. Nothing is deleted meanwhile.
+
 It uses only requests that handlers make as well, so it needs no further permission, and works on Apache Kafka.
 """
 
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.records.reader import to_consumer_record
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.periodic import repeat
-from redbroker.base.retry_topics import list_retry_stems
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.dead_letter_topics import decode_records
 from redbroker.engine.groups.group_positions import GroupPositions
@@ -27,6 +28,7 @@ from redbroker.engine.log.log import Read
 from redbroker.engine.rules.group_position import GroupPosition
 from redbroker.engine.rules.ranges import Range, subtract_ranges
 from redbroker.features.outbox.database import Database, Statements, describe_error
+from redbroker.features.outbox.group_return import load_commits
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 
 if TYPE_CHECKING:
@@ -73,6 +75,7 @@ class InboxCleaner:
 
     keep_ms       the shortest `keep` of the app's inboxes
     list_row_ids  returns the ids under which an inbox may know a record of a subscription, or a job
+    is_behind     returns whether the database lacks something that a group has committed
     """
 
     def __init__(
@@ -82,7 +85,9 @@ class InboxCleaner:
         database: Database,
         keep_ms: int,
         list_row_ids: Callable[[Subscription | None, ConsumerRecord], set[str]],
+        is_behind: Callable[[], Awaitable[bool]],
     ) -> None:
+        self._is_behind = is_behind
         self._engine = engine
         self._declared = declared
         self._statements = Statements(database)
@@ -104,7 +109,7 @@ class InboxCleaner:
         """Renew the rows that are still needed, and then delete those that have ended an interval ago."""
         now_ms = time.time_ns() // 1_000_000
         try:
-            if await self._renew_rows(now_ms):
+            if not await self._is_behind() and await self._renew_rows(now_ms):
                 await self._delete_rows(now_ms - self._interval_ms)
         except KafkaError as error:
             # An outage of Redis is logged elsewhere, and finished records can be deleted during a read.
@@ -127,7 +132,7 @@ class InboxCleaner:
         record_count = 0
         for backlog in await self._load_backlogs(now_ms):
             reader = (backlog.group, backlog.topic, backlog.partition)
-            async for records, end in _read_backlog(self._engine, backlog, self._renewed_ends.get(reader, 0)):
+            async for records, end in read_backlog(self._engine, backlog, self._renewed_ends.get(reader, 0)):
                 if record_count >= RECORDS_MAX:
                     return False
                 record_count += len(records)
@@ -150,7 +155,7 @@ class InboxCleaner:
             for group in subscription.group_names:  # before a rename is done, the former name has the offsets
                 positions = await _load_positions(self._engine, group, subscription.topic.name)
                 for name in {partition.topic for partition in positions}:
-                    for topic, index in await _list_partitions(self._engine, name):
+                    for topic, index in await list_partitions(self._engine, name):
                         position = positions.get(TopicPartition(name, index), GroupPosition(0))
                         backlogs.append(Backlog(subscription, group, topic, index, position, cutoff_ms))
         # A queue deletes its finished jobs. So all that are left count, once they are so old that their rows can end.
@@ -159,7 +164,7 @@ class InboxCleaner:
             name for queue in self._declared.queues.values() if queue.workers for name in queue.options.topics
         ]
         for name in job_topics:
-            for topic, index in await _list_partitions(self._engine, name):
+            for topic, index in await list_partitions(self._engine, name):
                 backlogs.append(Backlog(None, "", topic, index, GroupPosition(0), job_cutoff_ms))
         return backlogs
 
@@ -167,22 +172,19 @@ class InboxCleaner:
 async def _load_positions(engine: ClientEngine, group: str, topic: str) -> Mapping[TopicPartition, GroupPosition]:
     """Return the positions of a group in a topic and in its retry topics."""
     loader = GroupPositions(engine.offsets, engine.done_journals, engine.topics, engine.log)
-    retry_stems = list_retry_stems(topic, group)
     positions = {}
-    for partition, commit in (await engine.offsets.fetch(group)).items():
-        stem, _, _ = partition.topic.rpartition(".retry-")
-        if partition.topic == topic or stem in retry_stems:
-            positions[partition] = await loader.load(group, partition, commit)
+    for partition, commit in (await load_commits(engine, group, topic)).items():
+        positions[partition] = await loader.load(group, partition, commit)
     return positions
 
 
-async def _list_partitions(engine: ClientEngine, name: str) -> list[tuple[Topic, int]]:
+async def list_partitions(engine: ClientEngine, name: str) -> list[tuple[Topic, int]]:
     """Return the partitions of a topic. One that does not exist has none."""
     topic = await engine.topics.find(name)
     return [(topic, index) for index in range(topic.partitions)] if topic else []
 
 
-async def _read_backlog(
+async def read_backlog(
     engine: ClientEngine, backlog: Backlog, first_offset: int
 ) -> AsyncIterator[tuple[list[ConsumerRecord], int]]:
     """Yield the records of a backlog from `first_offset` on, and where each read has ended.

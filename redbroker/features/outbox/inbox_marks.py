@@ -2,11 +2,13 @@
 
 import functools
 from collections.abc import Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.features.outbox.connection import Execute, SqlConnection
+from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.database import Database, Statements
-from redbroker.features.outbox.dialects import execute_insert
+from redbroker.features.outbox.dialects import execute
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX, TableSchema
 
 if TYPE_CHECKING:
@@ -18,15 +20,53 @@ type InboxEvent = Context | BatchRecord | Job
 
 ID_LENGTH = 32
 INSERT = """INSERT INTO redbroker_inbox (id, expires_ms) SELECT {row_id}, NOW_MS + ? FROM {entries}
-    WHERE {condition} ORDER BY value ON CONFLICT DO NOTHING"""
+    WHERE {condition} ORDER BY value ON CONFLICT DO NOTHING RETURNING id"""
 """An entry is the id of a row, followed by the ids of the rows that its event may have under earlier names.
 
 All transactions insert in the same order. So those with overlapping events wait for each other, and never deadlock.
 """
-ONE_ENTRY = "(SELECT CAST(? AS text) AS value) AS entries"  # the database plans it faster than a list
+LISTED_ENTRY = "SELECT CAST(? AS text) AS value"
+LISTED_ENTRIES_MAX = 2
+"""So many are written into the statement, which the database plans faster than a list: an event, and its witness."""
 MANY_ENTRIES = "STRINGS ?"
 DELETE = "DELETE FROM redbroker_inbox WHERE id IN ?" + ON_SHARED_INBOX
 FIND = "SELECT 1 FROM redbroker_inbox WHERE id IN ?" + ON_SHARED_INBOX
+DATABASE_ROW = "database"
+READ_DATABASE_ID = f"SELECT stamp FROM redbroker_groups WHERE id = '{DATABASE_ROW}'"
+
+
+class MissingRowError(Exception):
+    """The inbox lacks the row of the record before, so the database may have gone back."""
+
+
+class OtherDatabaseError(Exception):
+    """A handler's connection leads to a database that is not that of its group."""
+
+
+class CommittedRow(NamedTuple):
+    """A row that the inbox had when a call has committed. If it `is_new`, that call has inserted it."""
+
+    id: str
+    is_new: bool
+
+
+@dataclass(slots=True)
+class TransactionGuard:
+    """What the transaction of a call must find in its database, and what it has left there: see `group_watch.py`."""
+
+    database_id: int
+    witness_id: str | None
+    committed_rows: list[CommittedRow] = field(default_factory=list)
+
+    def note_commit(self, marks: Sequence[Mark], new_marks: Sequence[Mark]) -> None:
+        """Note the rows without which the transaction, or what has let it skip its events, would be lost."""
+        if new_marks:
+            self.committed_rows = [CommittedRow(new_marks[0].row_id, is_new=True)]
+        else:  # with earlier ids, it is unknown which row the inbox has
+            self.committed_rows = [CommittedRow(mark.row_id, is_new=False) for mark in marks if not mark.earlier_ids]
+
+
+CURRENT_GUARD = ContextVar[TransactionGuard | None]("redbroker_transaction_guard", default=None)
 
 
 class Mark(NamedTuple):
@@ -55,7 +95,8 @@ def insert_marks(
     keep_ms: int,
     *,
     is_shared: bool,
-    insert_row: Execute[bool] = execute_insert,
+    run_listed: Execute[Rows] = execute,
+    guard: TransactionGuard | None = None,
 ) -> list[Mark]:
     """Insert the rows of these events in the open transaction. Return the marks of those that are new, in order.
 
@@ -65,20 +106,29 @@ def insert_marks(
     Without `is_shared`, `search_path` chooses the table. That is right only after the user has chosen a tenant: until
     then, a connection from the pool has the tenant of its last transaction.
 
-    `insert_row` runs the statement if it has only one row.
+    `run_listed` runs the statement if it has no list among its arguments.
+
+    With a `guard`, this raises OtherDatabaseError or MissingRowError. The transaction must then be rolled back.
     """
     first_copies: dict[str, Mark] = {}
     entries = []
     for mark in marks:
         if first_copies.setdefault(mark.row_id, mark) is mark:
             entries += [row_id + "".join(mark.earlier_ids) for row_id in {mark.usual_id, *mark.deciding_ids}]
-    has_one_row = len(entries) == 1
+    # The witness is inserted, and not read: at SERIALIZABLE, a read would conflict with the marks of other handlers.
+    witness_id = None if guard is None else guard.witness_id
+    if witness_id is not None:
+        entries.append(witness_id)
     earlier_count = max(len(mark.earlier_ids) for mark in marks)
-    sql = _build_insert(earlier_count, has_one_row=has_one_row, is_shared=is_shared)
-    if has_one_row:
-        is_new = schema.run_with(insert_row, connection, sql, (keep_ms, entries[0]))
-        return [marks[0]] if is_new else []
-    inserted_ids = {row_id for (row_id,) in schema.execute(connection, sql, (keep_ms, entries))}
+    if len(entries) <= LISTED_ENTRIES_MAX:
+        sql = _build_insert(earlier_count, listed_count=len(entries), is_shared=is_shared)
+        rows = schema.run_with(run_listed, connection, sql, (keep_ms, *entries))
+    else:
+        sql = _build_insert(earlier_count, listed_count=0, is_shared=is_shared)
+        rows = schema.execute(connection, sql, (keep_ms, entries))
+    inserted_ids = {row_id for (row_id,) in rows}
+    if guard is not None and (witness_id is None or witness_id in inserted_ids):
+        _check_database(schema, connection, guard)
     return [mark for mark in first_copies.values() if inserted_ids.issuperset(mark.deciding_ids)]
 
 
@@ -97,18 +147,26 @@ async def is_marked(database: Database, mark: Mark) -> bool:
         await statements.close()
 
 
+def _check_database(schema: TableSchema, connection: SqlConnection, guard: TransactionGuard) -> None:
+    """Check a transaction that has found no witness. Raise unless it is in the right database, and needed none."""
+    database_ids = [database_id for (database_id,) in schema.execute(connection, READ_DATABASE_ID, ())]
+    if database_ids != [guard.database_id]:
+        raise OtherDatabaseError("The connection leads to another database than that of the group.")
+    if guard.witness_id is not None:
+        raise MissingRowError("The inbox lacks the row of the record before, so the database is checked first.")
+
+
 @functools.cache
-def _build_insert(earlier_count: int, *, has_one_row: bool, is_shared: bool) -> str:
+def _build_insert(earlier_count: int, *, listed_count: int, is_shared: bool) -> str:
     """Return the statement for entries with so many earlier ids. It takes the lifetime of a row, and the entries."""
     row_id, *earlier_ids = (
         f"substr(value, {1 + index * ID_LENGTH}, {ID_LENGTH})" for index in range(1 + earlier_count)
     )
     conditions = [f"NOT EXISTS (SELECT 1 FROM redbroker_inbox AS known WHERE known.id = {id_})" for id_ in earlier_ids]
+    listed_entries = " UNION ALL ".join([LISTED_ENTRY] * listed_count)
     sql = INSERT.format(
         row_id=row_id,
-        entries=ONE_ENTRY if has_one_row else MANY_ENTRIES,
+        entries=f"({listed_entries}) AS entries" if listed_count else MANY_ENTRIES,
         condition=" AND ".join(conditions) or "true",
     )
-    if not has_one_row:
-        sql += " RETURNING id"
     return sql + ON_SHARED_INBOX if is_shared else sql

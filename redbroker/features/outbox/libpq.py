@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 
 COMMAND_OK = 1
+TUPLES_OK = 2
 GREEN_THREAD_MODULES = ("gevent.monkey", "eventlet")
 """With them, a call that blocks in C would stop all threads."""
 
@@ -37,12 +38,12 @@ def needs_plain_begin(driver: psycopg.Connection[Any]) -> bool:
     return driver.pgconn.transaction_status == IDLE and options == (None, None, None)
 
 
-def execute_in_libpq(driver: psycopg.Connection[Any], sql: str) -> int:
-    """Run statements that return no rows. Return how many rows the last has changed. Raises the errors of psycopg."""
+def execute_in_libpq(driver: psycopg.Connection[Any], sql: str) -> list[tuple[str]]:
+    """Run statements, and return the rows of the last, which have one ASCII string. Raises the errors of psycopg."""
     with driver.lock:
         result = driver.pgconn.exec_(sql.encode("ascii" if sql.isascii() else driver.info.encoding))
-    if result.status == COMMAND_OK:
-        return int(result.command_tuples or 0)
+    if result.status in (COMMAND_OK, TUPLES_OK):
+        return [((result.get_value(index, 0) or b"").decode(),) for index in range(result.ntuples)]
     from psycopg import errors
 
     if driver.closed:

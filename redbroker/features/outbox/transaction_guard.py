@@ -10,7 +10,7 @@ import contextlib
 import logging
 from collections.abc import Iterator, Sequence
 
-from redbroker.features.outbox.connection import SqlConnection
+from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.database import describe_error
 from redbroker.features.outbox.dialects import execute, fill_in_arguments
 from redbroker.features.outbox.drivers import is_idle
@@ -57,10 +57,10 @@ def can_begin_with_sentinel(connection: SqlConnection) -> bool:
     return _may_execute_directly(connection) and needs_plain_begin(connection.driver)
 
 
-def begin_with_sentinel(connection: SqlConnection, insert: str, arguments: Sequence[int | str]) -> bool:
-    """Begin a transaction, set its sentinel and run an INSERT, in one round trip. Return whether it stored a row."""
+def begin_with_sentinel(connection: SqlConnection, insert: str, arguments: Sequence[int | str]) -> Rows:
+    """Begin a transaction, set its sentinel and run an INSERT, in one round trip. Return the ids that it returns."""
     sql = f"BEGIN; {SET_SENTINEL['postgresql']}; {fill_in_arguments(insert, arguments)}"
-    return _execute_directly(connection, sql) > 0
+    return _execute_directly(connection, sql)
 
 
 def remove_sentinel(connection: SqlConnection) -> None:
@@ -83,8 +83,8 @@ def _execute(connection: SqlConnection, sql: str) -> None:
         execute(connection, sql)
 
 
-def _execute_directly(connection: SqlConnection, sql: str) -> int:
-    """Run SQL in libpq, and return the number of changed rows. Raises the errors of Django or SQLAlchemy."""
+def _execute_directly(connection: SqlConnection, sql: str) -> Rows:
+    """Run SQL in libpq, and return its rows. Raises the errors of Django or SQLAlchemy."""
     with connection.convert_errors(sql):
         return execute_in_libpq(connection.driver, sql)
 

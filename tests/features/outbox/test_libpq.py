@@ -23,7 +23,7 @@ from tests.support.outbox_service import column, django_database
 pytestmark = pytest.mark.slow
 
 INSERT = sa.text("INSERT INTO invoices (number) VALUES (1)")
-INSERT_ROW = "INSERT INTO redbroker_inbox VALUES (?, ?)"
+INSERT_ROW = "INSERT INTO redbroker_inbox VALUES (?, ?) RETURNING id"
 
 
 @pytest.fixture(autouse=True)
@@ -145,7 +145,7 @@ def test_an_event_stays_new_if_another_thread_adds_a_hook_meanwhile(engine: sa.E
     with engine.begin() as db:
         assert can_begin_with_sentinel(SqlalchemyConnection(db))
         sa.event.listen(engine, "before_cursor_execute", lambda *_: None)
-        assert begin_with_sentinel(SqlalchemyConnection(db), INSERT_ROW, ("a", 1))
+        assert begin_with_sentinel(SqlalchemyConnection(db), INSERT_ROW, ("a", 1)) == [("a",)]
         remove_sentinel(SqlalchemyConnection(db))
 
 

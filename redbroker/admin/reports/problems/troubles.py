@@ -13,7 +13,7 @@ from redbroker.admin.reports.problems.subjects import format_describe_command, g
 from redbroker.admin.reports.problems.waiting_work import OUTBOX_COMMAND
 from redbroker.admin.wording import format_duration, join_names
 from redbroker.base.command_lines import format_command
-from redbroker.base.troubles import EXPIRED, LONG_CALL, RETRIES, Owner
+from redbroker.base.troubles import EXPIRED, LONG_CALL, RESTORED, RETRIES, Owner
 from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
@@ -28,7 +28,11 @@ PREDICATES: dict[State, str] = {
     "failing": "has work that keeps failing",
     "skipped": "drops work",
 }
-HARMLESS_PREDICATES = {EXPIRED: "drops work", LONG_CALL: "has a call that takes long"}
+HARMLESS_PREDICATES = {
+    EXPIRED: "drops work",
+    LONG_CALL: "has a call that takes long",
+    RESTORED: "has gone back with its database",
+}
 """By cause: what a correct program has, too. Each is a problem of its own, with the severity `info`."""
 EXPLAINING_KINDS: dict[State, tuple[Kind, ...]] = {
     "stopped": ("outage", "crash_loop", "outbox", "stuck"),
@@ -171,7 +175,7 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
         fix = OUTBOX_COMMAND
     count = sum(seen.trouble.amount for seen in troubles)
     effects = _list_reasons(troubles)
-    if state == "skipped":
+    if state == "skipped" and count:
         effects.append(f"It has dropped {format_count(count, 'job' if subject == 'queue' else 'message')}.")
     if owner.group:
         effects.append(f"See the log of {join_names('service', services)}.")

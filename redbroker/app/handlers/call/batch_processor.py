@@ -16,6 +16,7 @@ import copy
 import itertools
 import logging
 from collections.abc import Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from redbroker.app.calls.attempt_errors import find_bound_variables, release_after_attempt
@@ -188,7 +189,11 @@ class BatchProcessor(Processor):
         earlier_inbox_skips = self._counts.inbox_skipped
         try:
             with fork_scope():  # what the handler gives Sentry about one record must not stick to the others
-                outcome = await self._handler.run(values, context, results, sends)
+                if self._database_watch is None:
+                    outcome = await self._handler.run(values, context, results, sends)
+                else:
+                    run_handler = partial(self._handler.run, values, context, results, sends)
+                    outcome = await self._database_watch.call(records[0]._stored, run_handler)
             if self._has_inbox:  # it has stored the results, and returns the records that it has not skipped
                 handled = () if outcome is SKIPPED else outcome
             else:

@@ -21,6 +21,7 @@ from redbroker.app.handlers.call.handler_functions import HandlerFunctions
 from redbroker.app.handlers.call.record_outages import RecordOutages
 from redbroker.app.handlers.call.send_memory import SendMemory
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
+from redbroker.app.handlers.handler_inbox import DatabaseWatch
 from redbroker.app.handlers.order.key_guard import KeyGuard
 from redbroker.app.handlers.order.partition_work import raise_if_waiting
 from redbroker.app.handlers.subscription import Subscription
@@ -62,6 +63,8 @@ class CallParts:
     dead_letters: DeadLetters
     problems: Failures
     """Counts successes and failures for the list of problems."""
+    database_watch: DatabaseWatch | None
+    """Runs the calls of a handler with `inbox`."""
 
 
 class Processor(ABC):
@@ -83,6 +86,7 @@ class Processor(ABC):
         self._dead_letters = parts.dead_letters
         self._send_memory = parts.send_memory
         self._problems = parts.problems
+        self._database_watch = parts.database_watch
 
     @abstractmethod
     async def process(self, records: list[ConsumerRecord]) -> None:

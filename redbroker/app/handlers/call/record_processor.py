@@ -4,6 +4,7 @@ This code runs for each record. A record that succeeds passes few functions, bec
 """
 
 from collections.abc import Awaitable
+from functools import partial
 from typing import Any
 
 from redbroker.app.calls.context import Context
@@ -86,7 +87,11 @@ class RecordProcessor(Processor):
         earlier_inbox_skips = self._counts.inbox_skipped
         sends = self._send_memory.begin((record,))
         try:
-            result = await handler.run(decoded.value, context, results, sends)
+            if self._database_watch is None:
+                result = await handler.run(decoded.value, context, results, sends)
+            else:
+                run_handler = partial(handler.run, decoded.value, context, results, sends)
+                result = await self._database_watch.call(record, run_handler)
         except Exception as error:
             sends.remember()
             await self._fail_call(FailedRecord(record, context.attempt, error), handler, call, span)

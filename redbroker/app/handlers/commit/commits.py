@@ -4,6 +4,7 @@ The metadata of a commit begins with the counts of deliveries: see `deliveries.p
 
 If records are done behind one that waits or is slow, a note of them follows: see `done_notes.py`. The metadata
 ends with the events that the group has skipped, if there are any: see `skipped_events.py`.
+With an inbox, it also names what the database has: see `DatabaseWatch`.
 
 Each commit has a leader epoch. With it, the next member finds out whether a failover has truncated the log since.
 """
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.commit.deliveries import NO_DELIVERIES, Deliveries, StoredDeliveries, parse_metadata
 from redbroker.app.handlers.commit.done_notes import DELIVERY_CHARACTERS, METADATA_MAX, DoneNotes
+from redbroker.app.handlers.handler_inbox import SEAL_CHARACTERS, DatabaseWatch
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
@@ -86,6 +88,7 @@ class SubscriptionCommits:
     take_back            lets the records run again whose results a broker has rejected in such a commit
     batch                the most records in one call of the handler
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
+    database_watch       stores each commit in the database of the inbox first
     """
 
     def __init__(
@@ -102,8 +105,11 @@ class SubscriptionCommits:
         take_back: Callable[[RejectedRecords], None] = lambda _: None,
         batch: int = 1,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
+        database_watch: DatabaseWatch | None = None,
     ) -> None:
         self._consumer = consumer
+        self._database_watch = database_watch
+        self._seal_characters = 0 if database_watch is None else SEAL_CHARACTERS
         self.skipped_events = skipped_events
         self._done_notes = done_notes
         self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None)
@@ -149,6 +155,8 @@ class SubscriptionCommits:
             with contextlib.suppress(KafkaError):  # revoked, or Redis is unreachable: count nothing
                 stored = await self._load_deliveries(partition)
         skipped_earlier = await self.skipped_events.load_ledger(partition, offset)  # events that had no handler
+        if self._database_watch is not None and self.starting == partition:
+            await self._database_watch.begin(partition, offset)
         if self.starting != partition:  # the partition was lost meanwhile, and may begin at another offset now
             return
         self.skipped_events.begin(partition, skipped_earlier)
@@ -231,6 +239,8 @@ class SubscriptionCommits:
             self._consumer.commits.forget_resets(partition)
             self.skipped_events.forget(partition)
             self._done_notes.forget(partition)
+            if self._database_watch is not None:
+                self._database_watch.forget(partition)
             if self._buffer is not None:
                 self._buffer.forget(partition)
 
@@ -391,6 +401,8 @@ class SubscriptionCommits:
         }
         for partition in self.partitions.keys() & closing:
             self.partitions[partition].close()
+            if self._database_watch is not None:  # a new checkpoint shows the next owner whether it has a mere copy
+                self.partitions[partition].note_sending()
         changes = self._collect_changes(offsets, inherited_deliveries)
         if changes:
             await self._store(changes, timeout_ms)
@@ -479,13 +491,14 @@ class SubscriptionCommits:
         skipped = self.skipped_events.advance(partition, offset)
         done = self._done_notes.advance(partition, offset)
         notes = f"{done} {skipped}".strip()
-        if not notes:
+        taken = len(notes) + self._seal_characters
+        if not taken:
             return metadata
-        length_max = METADATA_MIN if len(notes) <= METADATA_MIN - DELIVERY_CHARACTERS // 2 else METADATA_MAX
+        length_max = METADATA_MIN if taken <= METADATA_MIN - DELIVERY_CHARACTERS // 2 else METADATA_MAX
         words = metadata.split()
-        while len(words) > 2 and len(" ".join(words)) + 1 + len(notes) > length_max:
+        while len(words) > 2 and len(" ".join(words)) + 1 + taken > length_max:
             del words[-2]  # the first word can be "open", and the last one the end of a running batch
-        return " ".join([*words, notes])
+        return " ".join([*words, notes]).strip()
 
     def _shrink_notes(self) -> None:
         """Keep to the least metadata that a cluster may allow, because this one has rejected a commit as too long."""
@@ -504,8 +517,12 @@ class SubscriptionCommits:
         for partition, change in changes.items():
             leader_epoch = self._consumer.commits.get_leader_epoch(partition)
             commits[partition] = OffsetAndMetadata(change.offset, change.metadata, leader_epoch)
+        if self._database_watch is not None:
+            commits = await self._database_watch.seal(commits, timeout_ms)
+            if not commits:
+                return
         # A partition that is lost and assigned again during the commit has a new entry, which must stay as it is.
-        owned_before = {partition: self.partitions[partition] for partition in changes.keys() & self.partitions.keys()}
+        owned_before = {partition: self.partitions[partition] for partition in commits.keys() & self.partitions.keys()}
         for owned in owned_before.values():
             owned.note_sending()
         await self._send(commits, timeout_ms)

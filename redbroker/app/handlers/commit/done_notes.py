@@ -36,7 +36,10 @@ DELIVERY_CHARACTERS = 100
 
 
 class DoneNotes:
-    """The notes of one subscription. It follows and keeps any note of an earlier owner."""
+    """The notes of one subscription. It follows and keeps any note of an earlier owner.
+
+    reserved_characters  so much of the metadata is added after the notes are made
+    """
 
     def __init__(
         self,
@@ -45,7 +48,9 @@ class DoneNotes:
         journals: ClientDoneJournals,
         skipped_events: SkippedEvents,
         bookkeeping: Bookkeeping,
+        reserved_characters: int = 0,
     ) -> None:
+        self._reserved_characters = reserved_characters
         self._group = group
         self._consumer = consumer
         self._journals = journals
@@ -113,6 +118,10 @@ class DoneNotes:
             self.measure(partition)
             del self.catching_up[partition]
         return False
+
+    def pass_over_unnoted(self, partition: TopicPartition, end_offset: int) -> None:
+        """Count the next record as done without a handler, although no note says so. It ends before `end_offset`."""
+        self._partitions[partition].backlog.pass_over(end_offset)
 
     def is_full_after_catching_up(self, partition: TopicPartition) -> bool:
         """Return whether the note has no room for a record at which `pass_over` has just ended `catching_up`."""
@@ -284,4 +293,5 @@ class DoneNotes:
 
     def _measure_room(self, partition: TopicPartition) -> int:
         """Return how many characters of a commit's metadata are left for a note, besides deliveries and skips."""
-        return self._metadata_max - DELIVERY_CHARACTERS - self._skipped_events.measure_ledger(partition)
+        taken = DELIVERY_CHARACTERS + self._reserved_characters + self._skipped_events.measure_ledger(partition)
+        return self._metadata_max - taken

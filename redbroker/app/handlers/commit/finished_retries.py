@@ -5,6 +5,8 @@ beginning. Then they must contain only what is not done.
 
 Finished repairs, in `….retry-0`, stay as long as their originals and dead letters can: nothing else shows a trace that
 a record was repaired. The engine deletes them together with the offsets: see `engine/groups/finished_repairs.py`.
+
+With an inbox, finished retries stay, too: a database that goes back needs them again, and the inbox skips the others.
 """
 
 import re
@@ -90,7 +92,21 @@ class FinishedRetries:
                 for partition, other_commit in other_commits.items():
                     other_offset = max(0, other_commit.offset)  # -1: it has no commit
                     offsets[partition] = min(offsets[partition], other_offset)
+        offsets |= await self._limit_to_forgotten(offsets)
         return offsets | await self._limit_to_old_repairs(offsets)
+
+    async def _limit_to_forgotten(self, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """With an inbox, lower each offset to the first retry that it remembers, and whose original may be stored."""
+        inbox = self._subscription.options["inbox"]
+        if inbox is None or not offsets:
+            return {}
+        keep_ms = inbox._keep_ms
+        topic = self._engine.topics.get(self._subscription.topic.name)
+        if topic is not None and topic.defaults is not HIDDEN_CONFIGS and topic.retention_ms >= 0:
+            keep_ms = min(keep_ms, topic.retention_ms)
+        cutoff_ms = max(0, time.time_ns() // 1_000_000 - keep_ms)
+        first_offsets = await self._consumer.offsets_for_times(dict.fromkeys(offsets, cutoff_ms))
+        return {key: min(offsets[key], offset) for key, offset in first_offsets.items() if offset is not None}
 
     async def _limit_to_old_repairs(self, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Return the offsets of the partitions with repairs, each lowered to the first repair that must stay.

@@ -169,7 +169,7 @@ class Takeover:
         commits = []
         for key, position in positions.items():
             # The note says which records beyond the offset are done. A long one is stored apart, and only named here.
-            note = await store_note(self._cluster, self._succession.old, key, position, room=METADATA_MIN)
+            note = await store_note(self._cluster.done_journals, self._succession.old, key, position, room=METADATA_MIN)
             commits.append(Commit(*key, position.offset, metadata=note))
         epoch = await self.reservation.renew()  # the placeholder's current member epoch
         member_id = self._succession.member_id

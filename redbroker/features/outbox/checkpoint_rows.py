@@ -1,0 +1,125 @@
+"""Reads and writes the table `redbroker_groups`. `checkpoints.py` says what it is for.
+
+    id                    stamp                     progress
+    database              the id of the database
+    group/topic/number    that of the checkpoint    its commit
+
+Both statements also look for the *proof*: rows that handlers have committed to the inbox since the last checkpoint. A
+failover can lose these, and still have that checkpoint.
+"""
+
+import contextlib
+import functools
+import secrets
+from collections.abc import AsyncIterator, Collection, Mapping
+from typing import NamedTuple
+
+from redbroker.base.troubles import Troubles
+from redbroker.base.types import split_into_chunks
+from redbroker.features.outbox.added_tables import AddedTable
+from redbroker.features.outbox.checkpoints import Checkpoint
+from redbroker.features.outbox.database import Database, Statements
+from redbroker.features.outbox.inbox_marks import DATABASE_ROW, READ_DATABASE_ID
+from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
+
+PROOF_ROW = "proof"
+ROWS_AT_ONCE = 200
+CREATE_DATABASE_ID = f"""INSERT INTO redbroker_groups (id, stamp, progress) VALUES ('{DATABASE_ROW}', ?, '')
+    ON CONFLICT DO NOTHING"""
+COUNT_PROOF = "SELECT count(*) FROM redbroker_inbox WHERE id IN ?"
+LOAD = f"""SELECT id, stamp, progress FROM redbroker_groups WHERE id IN ?
+    UNION ALL SELECT '{PROOF_ROW}', ({COUNT_PROOF}), ''{ON_SHARED_INBOX}"""
+NEW_ROW = "(CAST(? AS text), CAST(? AS bigint), CAST(? AS bigint), CAST(? AS text))"
+STORE = f"""INSERT INTO redbroker_groups (id, stamp, progress)
+    SELECT column1, column3, column4 FROM (VALUES {{rows}}) AS new_rows
+    WHERE column2 <= COALESCE((SELECT stamp FROM redbroker_groups AS old_rows WHERE old_rows.id = column1), 0)
+        AND ({READ_DATABASE_ID}) = ? AND ({COUNT_PROOF}) = ?
+    ORDER BY column1
+    ON CONFLICT (id) DO UPDATE SET progress = excluded.progress, stamp = CASE
+        WHEN excluded.stamp > redbroker_groups.stamp THEN excluded.stamp ELSE redbroker_groups.stamp + 1 END
+    RETURNING id, stamp{ON_SHARED_INBOX}"""
+"""Each new row has its id, the stamp that the table must have, the new stamp, and the progress."""
+
+
+class StoredState(NamedTuple):
+    """What the database has, at one moment. `database_id` is None if no group has used it."""
+
+    database_id: int | None
+    checkpoints: Mapping[str, Checkpoint]
+    has_proof: bool
+
+    def get_stamp(self, row_id: str) -> int:
+        """Return the stamp of a checkpoint, or 0 without one."""
+        return self.checkpoints[row_id].stamp if row_id in self.checkpoints else 0
+
+
+class NextCheckpoint(NamedTuple):
+    """A checkpoint that is stored only if the database has `needed_stamp`."""
+
+    needed_stamp: int
+    checkpoint: Checkpoint
+
+
+class CheckpointRows:
+    """The table of one inbox, for one run of its app. Its groups share a connection: each calls it within `use`.
+
+    The methods return None if the table cannot be used, and raise the errors of `Statements.run`.
+    """
+
+    def __init__(self, database: Database, troubles: Troubles) -> None:
+        self._database = database
+        self.table = AddedTable("redbroker_groups", database, troubles)
+        self._statements = Statements(database)
+        self._user_count = 0
+
+    @contextlib.asynccontextmanager
+    async def use(self) -> AsyncIterator[None]:
+        """Keep the connection during the block. The last user gives it up."""
+        self._user_count += 1
+        try:
+            yield
+        finally:
+            self._user_count -= 1
+            if not self._user_count:
+                statements = self._statements
+                self._statements = Statements(self._database)
+                await statements.close()
+
+    async def has_table(self) -> bool:
+        """Return whether the table can be used. That rarely needs a statement."""
+        return await self.table.check(self._statements)
+
+    async def create_database_id(self) -> None:
+        """Give the database a random id, unless it has one. Its dumps and replicas then have the same."""
+        await self.table.run(self._statements, CREATE_DATABASE_ID, secrets.randbits(48))
+
+    async def load(self, row_ids: Collection[str], proof: Collection[str] = ()) -> StoredState | None:
+        """Return the checkpoints with these ids, and whether the inbox has all rows of `proof`."""
+        rows = await self.table.run(self._statements, LOAD, [DATABASE_ROW, *row_ids], list(proof))
+        if rows is None:
+            return None
+        stamps = {row_id: stamp for row_id, stamp, _ in rows}
+        checkpoints = {row_id: Checkpoint.decode(stamp, progress) for row_id, stamp, progress in rows if progress}
+        return StoredState(stamps.get(DATABASE_ROW), checkpoints, has_proof=stamps[PROOF_ROW] == len(proof))
+
+    async def store(
+        self, database_id: int, checkpoints: Mapping[str, NextCheckpoint], proof: Collection[str]
+    ) -> dict[str, int] | None:
+        """Store checkpoints by id, and return their stamps. It leaves out those for which the database is too old."""
+        stamps: dict[str, int] = {}
+        for row_ids in split_into_chunks(list(checkpoints), ROWS_AT_ONCE):
+            values: list[object] = []
+            for row_id in row_ids:
+                needed_stamp, checkpoint = checkpoints[row_id]
+                values += [row_id, needed_stamp, checkpoint.stamp, checkpoint.encode()]
+            sql = _build_store(len(row_ids))
+            rows = await self.table.run(self._statements, sql, *values, database_id, list(proof), len(proof))
+            if rows is None:
+                return None
+            stamps.update(rows)
+        return stamps
+
+
+@functools.cache
+def _build_store(row_count: int) -> str:
+    return STORE.format(rows=", ".join([NEW_ROW] * row_count))

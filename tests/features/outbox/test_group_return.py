@@ -1,0 +1,247 @@
+"""A group returns to where its database is, and is refused with another database or with a copy."""
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from redbroker import Connection, Retry, TopicPartition
+from redbroker.app.handlers.commit import finished_retries
+from redbroker.features.outbox import group_watch, inbox_cleaner
+from redbroker.settings.config import Settings
+from tests.features.outbox.billing_service import Billing, Books
+from tests.features.outbox.test_group_watch import books as books
+from tests.features.outbox.test_group_watch import list_warnings
+from tests.support.command import as_json_in_process
+from tests.support.kafka_port import serving
+from tests.support.servers import Server, free_port
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+ORDERS = TopicPartition("orders", 0)
+QUICK = Retry(backoff="fixed", backoff_s=0.05)
+
+
+@pytest.fixture
+def preview_books(tmp_path: Path) -> Iterator[Books]:
+    books = Books(tmp_path / "preview.db")
+    yield books
+    books.engine.dispose()
+
+
+async def lose_orders(billing: Billing, books: Books) -> None:
+    """Book 20 orders, and restore the database to where it had 10."""
+    await billing.run_once(range(10), books)
+    backup = books.save()
+    await billing.run_once(range(10, 20), books)
+    books.restore(backup)
+
+
+async def find_problems(url: str, words: str) -> list[dict]:
+    async with asyncio.timeout(30):
+        while True:
+            problems = (await as_json_in_process(url, "doctor"))["problems"]
+            if matches := [problem for problem in problems if words in problem["effect"]]:
+                return matches
+            await asyncio.sleep(0.2)
+
+
+async def test_a_stopped_service_returns_and_says_so(
+    valkey: Server, books: Books, caplog: pytest.LogCaptureFixture
+) -> None:
+    billing = Billing(valkey.url, books.engine, partitions=1)
+    await lose_orders(billing, books)
+    assert list_warnings(caplog) == []
+    await billing.run_once(range(20, 25), books)
+    [line] = list_warnings(caplog)
+    assert "so it handles the records orders:0:10 to 19 again" in line
+    [problem] = await find_problems(valkey.url, "orders:0:10 to 19")
+    assert problem["severity"] == "info"
+    assert "dropped" not in problem["effect"]
+
+
+async def test_records_that_retention_has_deleted_are_listed(
+    valkey: Server, connection: Connection, books: Books
+) -> None:
+    await lose_orders(Billing(valkey.url, books.engine, partitions=1), books)
+    await connection.engine.log.trim([(await connection.engine.topics.find("orders"), 0, 14)])
+    async with Billing(valkey.url, books.engine, partitions=1, auto_offset_reset="latest").running():
+        await books.wait_for([*range(10), *range(14, 20)])
+    [problem] = await find_problems(valkey.url, "may lack the records orders:0:10 to 13 for good")
+    assert problem["severity"] == "warning"
+
+
+async def test_a_seek_forward_is_no_restore(valkey: Server, books: Books, caplog: pytest.LogCaptureFixture) -> None:
+    billing = Billing(valkey.url, books.engine)
+    await billing.run_once(range(5), books)
+    async with Billing(valkey.url, books.engine, group="audit", formerly=False).running() as sender:
+        sender.bad = set(range(10))
+        await sender.send(range(5, 10))
+    caplog.clear()
+    await as_json_in_process(valkey.url, "group", "seek", "billing", "--to", "end", "--yes")
+    async with billing.app:
+        await billing.send([10])
+        await billing.wait_for_commits(11)
+    assert sorted(billing.calls) == [0, 1, 2, 3, 4, 10]
+    assert list_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+async def test_progress_without_checkpoints_is_repeated_as_far_as_the_inbox_remembers(
+    valkey: Server, connection: Connection, books: Books, caplog: pytest.LogCaptureFixture, is_forgotten: bool
+) -> None:
+    billing = Billing(valkey.url, books.engine, partitions=1, keep="1s" if is_forgotten else "14d")
+    await billing.run_once(range(5), books)
+    books.run("ALTER TABLE redbroker_groups RENAME TO away")  # it now commits as 0.12.0 does
+    await billing.run_once(range(5, 10), books)
+    books.run("ALTER TABLE away RENAME TO redbroker_groups")
+    if is_forgotten:
+        await asyncio.sleep(1.1)
+        books.run("DELETE FROM redbroker_inbox")
+    backup = books.save()
+    await billing.run_once(range(10, 15), books)
+    assert not any("gone back" in line for line in list_warnings(caplog))
+    books.restore(backup)
+    await billing.run_once(range(15, 20), books)
+    assert any("orders:0:5 to 9 for good" in line for line in list_warnings(caplog)) == is_forgotten
+
+
+async def test_forgotten_records_behind_a_waiting_key_stay_done(valkey: Server, books: Books) -> None:
+    billing = Billing(valkey.url, books.engine, partitions=1, retry=QUICK)
+    billing.bad = {0}
+    async with billing.app:
+        await billing.send(range(10))
+        await books.wait_for([1, 2, 3, 4, 6, 7, 8, 9])
+    books.run("DELETE FROM redbroker_inbox")  # the key has waited for longer than `keep`
+    backup = books.save()
+    billing.bad = set()
+    await billing.run_once(range(10, 15), books)
+    books.restore(backup)
+    await billing.run_once(range(15, 20), books)
+
+
+async def test_dead_letters_stay_dead_and_retries_run_again(
+    valkey: Server, connection: Connection, books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(finished_retries, "PURGE_S", 0.05)
+    retry = Retry(attempts=2, backoff="fixed", backoff_s=1.5, keep_order=False)
+    billing = Billing(valkey.url, books.engine, partitions=1, retry=retry, dlq="orders.dlq")
+    billing.bad = {0, 1, 2}
+    async with billing.app:
+        await billing.send([0, 1])
+        await billing.wait_for_commits(2)
+        backup = books.save()  # it has passed these orders, whose retries wait
+        billing.bad.remove(0)
+        await billing.send([2, 3])
+        await until(lambda: billing.app.health()["subscriptions"][0]["dead"] == 2)
+        await books.wait_for([0, 3])
+    books.restore(backup)
+    billing.calls.clear()
+    async with billing.app:
+        await billing.send([4])
+        await books.wait_for([0, 3, 4])
+        await asyncio.sleep(0.3)
+    assert sorted(billing.calls) == [0, 3, 4]
+
+
+async def test_a_renamed_group_returns_to_before_its_rename(valkey: Server, books: Books) -> None:
+    await Billing(valkey.url, books.engine).run_once(range(10), books)
+    backup = books.save()
+    await Billing(valkey.url, books.engine).run_once(range(10, 15), books)
+    renamed = Billing(valkey.url, books.engine, group="invoices", formerly="billing")
+    await renamed.run_once(range(15, 20), books)
+    books.restore(backup)
+    await renamed.run_once(range(20, 25), books)
+
+
+async def test_added_partitions_and_a_recreated_topic_return_to_their_start(
+    valkey: Server, connection: Connection, books: Books
+) -> None:
+    await Billing(valkey.url, books.engine, partitions=1).run_once(range(10), books)
+    backup = books.save()
+    await as_json_in_process(valkey.url, "topic", "delete", "orders", "--yes")
+    billing = Billing(valkey.url, books.engine, partitions=3)
+    await billing.run_once(range(10, 60), books)
+    books.restore(backup)
+    await billing.run_once(range(60, 65), books)
+
+
+async def test_the_cleaner_deletes_nothing_before_the_group_has_returned(
+    valkey: Server, books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_watch, "LOOKS_S", ())
+    monkeypatch.setattr(inbox_cleaner, "INTERVAL_MS_MAX", 100)
+    async with Billing(valkey.url, books.engine, partitions=1).running() as billing:
+        await billing.send(range(5))
+        await billing.wait_for_commits(5)
+        backup = books.save()
+        await billing.send(range(5, 10))
+        await billing.wait_for_commits(10)
+        books.restore(backup)
+        await asyncio.sleep(0.3)  # a round that has begun before the restore ends
+        books.run("UPDATE redbroker_inbox SET expires_ms = 1")
+        await asyncio.sleep(0.5)
+        with books.engine.connect() as db:
+            assert db.exec_driver_sql("SELECT count(*) FROM redbroker_inbox").scalar_one() == 5
+        monkeypatch.setattr(group_watch, "LOOKS_S", (0.3,))  # only the cleaner can make the idle member look
+        await books.wait_for(range(10))
+
+
+@pytest.mark.parametrize("kind", ["empty", "old copy", "fresh copy"])
+async def test_a_preview_is_refused(valkey: Server, books: Books, preview_books: Books, kind: str) -> None:
+    async with Billing(valkey.url, books.engine).running() as production:
+        count = 0 if kind == "empty" else 10
+        await production.send(range(count))
+        await production.wait_for_commits(count)
+        if kind != "empty":
+            preview_books.restore(books.save())
+        if kind == "old copy":
+            await production.send(range(10, 20))
+            count = 20
+            await production.wait_for_commits(count)
+        async with Billing(valkey.url, preview_books.engine).running() as preview:
+            await until(lambda: preview.failure)
+            assert ("belongs to another database" if kind == "empty" else "an older copy") in preview.failure
+            await production.send(range(count, 40))
+            await books.wait_for(range(40))
+    assert preview.calls == []
+    assert sorted(production.calls) == list(range(40))
+
+
+async def test_a_dump_keeps_the_group_and_a_seek_begins_anew(
+    valkey: Server, books: Books, preview_books: Books, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    await Billing(valkey.url, books.engine).run_once(range(5), books)
+    moved_books = Books(tmp_path / "moved.db")
+    moved_books.restore(books.save())
+    await Billing(valkey.url, moved_books.engine).run_once(range(5, 10), moved_books)
+    moved_books.engine.dispose()
+    assert list_warnings(caplog) == []
+    billing = Billing(valkey.url, preview_books.engine)
+    async with billing.app:
+        await until(lambda: billing.failure)
+        _, command, _ = billing.failure.split("`")
+    await as_json_in_process(valkey.url, *command.split()[1:], "--yes")
+    await billing.run_once(range(10, 15), preview_books)
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_idle_members_return_while_their_group_reads_another_topic(
+    valkey: Server, connection: Connection, books: Books, is_remote: bool
+) -> None:
+    port = free_port()
+    async with serving(connection.engine, Settings(storage_url=valkey.url, port=port)):
+        url = f"kafka://127.0.0.1:{port}" if is_remote else valkey.url
+        first = Billing(url, books.engine)
+        first.app.topic("refunds", value=int).subscribe(group="billing")(lambda number: None)
+        async with first.app, Billing(url, books.engine).running() as second:
+            await first.send(range(10))
+            await first.wait_for_commits(10)
+            backup = books.save()
+            await first.send(range(10, 20))
+            await first.wait_for_commits(20)
+            books.restore(backup)
+            await books.wait_for(range(20))
+            assert (first.failure, second.failure) == ("", "")
