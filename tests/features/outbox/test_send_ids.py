@@ -196,6 +196,35 @@ async def test_the_sends_of_a_job_follow_from_its_id_and_not_from_its_position(e
 
 
 @pytest.mark.slow
+@sqlite
+async def test_the_ids_of_a_record_do_not_depend_on_its_batch(engine: sa.Engine) -> None:
+    async def run(batch: int) -> set[bytes]:
+        restore(engine)
+        app = RedBroker()
+        outbox = app.outbox(engine)
+        orders = app.topic("orders", value=int, partitions=1)
+        sent = app.topic("sent", value=str)
+
+        @orders.subscribe(group="billing", inbox=app.inbox(engine), batch=batch, batch_wait="1s", to=sent)
+        def bill(numbers: list[int], ctx: BatchContext) -> list[str]:
+            for record in ctx.records:
+                with record:
+                    sent.blocking.send("x")
+                    outbox.add(ctx.db, sent, "x")
+            return ["x" for _ in numbers]
+
+        async with app.test() as t:
+            for number in range(6):
+                await orders.send(number, headers={"outbox-id": f"orders/{number}"})
+            await t.advance(2)
+            return {*map(read_id, await t.records(sent))}
+
+    first_ids = await run(batch=4)
+    assert len(first_ids) == 18
+    assert await run(batch=3) == first_ids
+
+
+@pytest.mark.slow
 async def test_add_has_such_ids_only_in_a_transaction_that_commits_the_mark(engine: sa.Engine) -> None:
     second_engine = sa.create_engine(engine.url, poolclass=sa.NullPool)
     app = RedBroker()

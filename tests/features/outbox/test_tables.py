@@ -19,6 +19,16 @@ from tests.support.warm_python import WARM
 pytestmark = pytest.mark.slow
 
 
+FIRST_TABLES = """
+CREATE TABLE redbroker_outbox (id INTEGER NOT NULL PRIMARY KEY, event_id TEXT NOT NULL, topic TEXT NOT NULL,
+    key_hash BIGINT NOT NULL, key BLOB, value BLOB, details TEXT NOT NULL, added_ms BIGINT NOT NULL, retry_ms BIGINT,
+    error TEXT);
+CREATE INDEX ix_redbroker_outbox_retry_ms ON redbroker_outbox (retry_ms);
+CREATE TABLE redbroker_relay (id TEXT NOT NULL PRIMARY KEY, owner TEXT NOT NULL, until_ms BIGINT NOT NULL);
+CREATE TABLE redbroker_inbox (id TEXT NOT NULL PRIMARY KEY, expires_ms BIGINT NOT NULL);
+CREATE INDEX ix_redbroker_inbox_expires_ms ON redbroker_inbox (expires_ms)
+"""
+"""As 0.12.0 creates them on SQLite."""
 DJANGO = """
 import django, json, sys
 from django.conf import settings
@@ -66,3 +76,12 @@ def test_alembic_writes_the_migration(url: sa.URL) -> None:
         assert produce_migrations(MigrationContext.configure(db), METADATA).upgrade_ops.is_empty()
         app.outbox(engine).add(db, app.topic("orders"), b"")
     assert column(engine, "SELECT id FROM redbroker_outbox") == [1]
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+def test_the_migration_from_the_first_tables_only_adds(url: sa.URL) -> None:
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as db:
+        for statement in FIRST_TABLES.split(";"):
+            db.exec_driver_sql(statement)
+        steps = produce_migrations(MigrationContext.configure(db), METADATA).upgrade_ops.ops
+    assert {step.table_name for step in steps} == {"redbroker_sent", "redbroker_groups", "orders", "invoices"}

@@ -71,7 +71,7 @@ class Shop:
             return [db.exec_driver_sql(f"SELECT * FROM {table} ORDER BY id").all() for table in OLD_TABLES]
 
     def list_problems(self) -> list[Any]:
-        command = [sys.executable, "-m", "redbroker", "problems", "--json", "--storage-url", self._storage_url]
+        command = [sys.executable, "-m", "redbroker", "services", "--format", "json", "--storage", self._storage_url]
         output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=False).stdout
         return [problem for problem in json.loads(output)["problems"] if problem["severity"] != "info"]
 
@@ -117,7 +117,8 @@ async def test_a_process_on_old_tables_works_says_what_to_run_and_picks_the_new_
     shop.run(old_folder, "migrate")
     with shop.serve(ROOT) as new:
         await shop.check_orders(new)
-        [problem] = await until(shop.list_problems, WAIT_S)
+        await until(shop.list_problems, WAIT_S)
+        [problem] = shop.list_problems()
         assert problem["sentence"] == "Service shop needs a migration of its database"
         assert all(command in problem["remedy"] for command in ("alembic upgrade", "makemigrations", "create_all"))
 
@@ -133,6 +134,5 @@ async def test_a_process_on_old_tables_works_says_what_to_run_and_picks_the_new_
             for table in TABLES.keys() - OLD_TABLES:
                 db.exec_driver_sql(f"DROP TABLE {table}")
         await shop.check_orders(new)
-        [problem_again] = await until(shop.list_problems, WAIT_S)
-        assert problem_again["id"] == problem["id"]
+        await until(lambda: [again["id"] for again in shop.list_problems()] == [problem["id"]], WAIT_S)
     assert [line for line in shop.list_warnings() if "has old tables" not in line] == []
