@@ -9,6 +9,7 @@ A member that finds its database too old leaves, and comes here. Its partitions 
 import asyncio
 import contextlib
 import logging
+import math
 import time
 import uuid
 from collections.abc import Mapping
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 POLL_S = 0.5
+COPY_S = 5.0
+"""A member that has the same database notices its restore within this time after its last checkpoint, and leaves."""
 LISTED_S = 86_400.0
 VISIT_MS = 10_000
 OTHER_DATABASE = (
@@ -92,6 +95,7 @@ class GroupReturn:
         self._owner = Owner(self._group, self._topic)
         self._name = f"Group {self._group!r} of {self._topic}"
         self._stamps_at_leaving: dict[TopicPartition, int] | None = None
+        self._refusal_due_s = math.inf
 
     @property
     def has_left(self) -> bool:
@@ -101,6 +105,7 @@ class GroupReturn:
     def note_leaving(self, stamps: Mapping[TopicPartition, int]) -> None:
         """Note that the member leaves, and the stamps of its partitions. Later ones are those of other members."""
         self._stamps_at_leaving = dict(stamps)
+        self._refusal_due_s = math.inf
 
     async def compare(self) -> Comparison | None:
         """Compare the commits with the database. Return None on old tables. Raises the errors of both stores."""
@@ -179,12 +184,14 @@ class GroupReturn:
         return True
 
     def _refuse_copy(self, comparison: Comparison) -> None:
-        """Raise INVALID_REQUEST if a member has stored a checkpoint since this one left, and not in this database."""
+        """Raise INVALID_REQUEST if a member has stored a checkpoint elsewhere since this one left, and stays."""
         if self._stamps_at_leaving is None:
             return
         for partition, seal in comparison.lost_seals.items():
             if seal.stamp > self._stamps_at_leaving.setdefault(partition, seal.stamp):
-                raise KafkaError(ErrorCode.INVALID_REQUEST, COPY.format(group=self._group))
+                self._refusal_due_s = min(self._refusal_due_s, time.monotonic() + COPY_S)
+        if time.monotonic() >= self._refusal_due_s:
+            raise KafkaError(ErrorCode.INVALID_REQUEST, COPY.format(group=self._group))
 
     async def _move(self, comparison: Comparison) -> None:
         """Commit the positions that the database has, and say so."""

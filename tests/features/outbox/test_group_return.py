@@ -8,7 +8,7 @@ import pytest
 
 from redbroker import Connection, Retry, TopicPartition
 from redbroker.app.handlers.commit import finished_retries
-from redbroker.features.outbox import group_watch, inbox_cleaner
+from redbroker.features.outbox import group_return, group_watch, inbox_cleaner
 from redbroker.settings.config import Settings
 from tests.features.outbox.billing_service import Billing, Books
 from tests.features.outbox.test_group_watch import books as books
@@ -190,7 +190,10 @@ async def test_the_cleaner_deletes_nothing_before_the_group_has_returned(
 
 
 @pytest.mark.parametrize("kind", ["empty", "old copy", "fresh copy"])
-async def test_a_preview_is_refused(valkey: Server, books: Books, preview_books: Books, kind: str) -> None:
+async def test_a_preview_is_refused(
+    valkey: Server, books: Books, preview_books: Books, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(group_return, "COPY_S", 0.1)
     async with Billing(valkey.url, books.engine).running() as production:
         count = 0 if kind == "empty" else 10
         await production.send(range(count))
