@@ -19,7 +19,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.features.outbox.added_tables import AddedTable
 from redbroker.features.outbox.checkpoints import Checkpoint
 from redbroker.features.outbox.database import Database, Statements
-from redbroker.features.outbox.inbox_marks import DATABASE_ROW, READ_DATABASE_ID
+from redbroker.features.outbox.inbox_marks import DATABASE_ROW
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 
 PROOF_ROW = "proof"
@@ -33,7 +33,8 @@ NEW_ROW = "(CAST(? AS text), CAST(? AS bigint), CAST(? AS bigint), CAST(? AS tex
 STORE = f"""INSERT INTO redbroker_groups (id, stamp, progress)
     SELECT column1, column3, column4 FROM (VALUES {{rows}}) AS new_rows
     WHERE column2 <= COALESCE((SELECT stamp FROM redbroker_groups AS old_rows WHERE old_rows.id = column1), 0)
-        AND ({READ_DATABASE_ID}) = ? AND ({COUNT_PROOF}) = ?
+        AND (SELECT stamp FROM redbroker_groups WHERE id = '{DATABASE_ROW}') = ?
+        AND ({COUNT_PROOF}) = ?
     ORDER BY column1
     ON CONFLICT (id) DO UPDATE SET progress = excluded.progress, stamp = CASE
         WHEN excluded.stamp > redbroker_groups.stamp THEN excluded.stamp ELSE redbroker_groups.stamp + 1 END

@@ -50,6 +50,7 @@ class WatchedPartition:
     first_offset: int
     has_own_checkpoint: bool = False
     witnesses: Witnesses = field(default_factory=Witnesses)
+    proof: set[str] = field(default_factory=set)
 
 
 class GroupWatch:
@@ -77,7 +78,6 @@ class GroupWatch:
         self._dead_letters = RepeatedDeadLetters(engine, subscription)
         self._is_parallel = subscription.options["parallel_by_key"] > 1
         self._partitions: dict[TopicPartition, WatchedPartition] = {}
-        self._proof: set[str] = set()
         self._database_id: int | None = None
         self._has_many_databases = False
         self._failed_s = -math.inf
@@ -148,7 +148,8 @@ class GroupWatch:
 
         If the database has gone back, this waits until the runner cancels it.
         """
-        watched = self._watch(TopicPartition(record.topic, record.partition), record.offset)
+        partition = TopicPartition(record.topic, record.partition)
+        watched = self._watch(partition, record.offset)
         key = record.key if self._is_parallel else None
         while True:
             witness_id = watched.witnesses.find(key)
@@ -157,8 +158,8 @@ class GroupWatch:
                 await asyncio.Event().wait()
             if not is_watched:
                 return await run_handler()
-            assert self._database_id is not None
-            guard = TransactionGuard(self._database_id, witness_id)
+            seal = self._choose_seal(partition, watched)
+            guard = TransactionGuard(seal.database_id, seal.build_row_id(partition), seal.stamp, witness_id)
             try:
                 with CURRENT_GUARD.set(guard):
                     return await run_handler()
@@ -175,8 +176,8 @@ class GroupWatch:
         for row in guard.committed_rows:
             watched.witnesses.add(key, row)
             if row.is_new and guard.witness_id is not None:  # it was committed later, and so vouches for its witness
-                self._proof.discard(guard.witness_id)
-            self._proof.add(row.id)
+                watched.proof.discard(guard.witness_id)
+            watched.proof.add(row.id)
 
     async def _stop_watching_tenants(self) -> None:
         """Stop watching if our own statements still reach our database, and only a handler has reached another one."""
@@ -203,7 +204,7 @@ class GroupWatch:
             if self.is_leaving or self._partitions.get(partition) is not watched:
                 continue
             # While the database is away, only a commit that needs nothing of it may pass, with the seal that it had.
-            if is_watched is None and (self._proof or (watched.seal and not watched.has_own_checkpoint)):
+            if is_watched is None and (watched.proof or (watched.seal and not watched.has_own_checkpoint)):
                 continue
             commit = commits[partition]
             if is_watched is not False and watched.seal is not None:
@@ -241,7 +242,7 @@ class GroupWatch:
         for partition, seal in seals.items():
             checkpoint = self._build_checkpoint(partition, commits[partition], seal, partitions[partition])
             checkpoints[seal.build_row_id(partition)] = NextCheckpoint(seal.stamp, checkpoint)
-        proof = set(self._proof)
+        proof = _collect_proof(partitions)
         stamps = await self._rows.store(self._database_id, checkpoints, proof)
         if stamps is None:
             return self._begin_without_table()
@@ -249,11 +250,12 @@ class GroupWatch:
             await self._check()  # it reports rows that are lost
             self._leave()
             return True
-        self._proof -= proof
         for partition, seal in seals.items():
             stamp = stamps[seal.build_row_id(partition)]
-            partitions[partition].seal = seal._replace(stamp=stamp, first_stamp=seal.first_stamp or stamp)
-            partitions[partition].has_own_checkpoint = True
+            watched = partitions[partition]
+            watched.seal = seal._replace(stamp=stamp, first_stamp=seal.first_stamp or stamp)
+            watched.has_own_checkpoint = True
+            watched.proof -= proof
         self._plan_looks()
         return True
 
@@ -318,7 +320,7 @@ class GroupWatch:
         for partition, watched in self._partitions.items():
             seal = self._choose_seal(partition, watched)
             seals[seal.build_row_id(partition)] = seal
-        stored = await self._rows.load(seals, set(self._proof))
+        stored = await self._rows.load(seals, _collect_proof(self._partitions))
         if stored is None:
             return self._begin_without_table()
         has_checkpoints = stored.database_id == self._database_id and all(
@@ -334,9 +336,9 @@ class GroupWatch:
     def _begin_without_table(self) -> bool:
         """Forget all checkpoints, because their table is gone. Return False."""
         self._database_id = None
-        self._proof.clear()
         for watched in self._partitions.values():
             watched.seal = None
+            watched.proof.clear()
             watched.witnesses.clear()
         return False
 
@@ -347,3 +349,7 @@ class GroupWatch:
         stamps = {partition: watched.seal.stamp for partition, watched in self._partitions.items() if watched.seal}
         self._return.note_leaving(stamps)
         self._wake.set()
+
+
+def _collect_proof(partitions: Mapping[TopicPartition, WatchedPartition]) -> set[str]:
+    return {row_id for watched in partitions.values() for row_id in watched.proof}

@@ -32,11 +32,11 @@ MANY_ENTRIES = "STRINGS ?"
 DELETE = "DELETE FROM redbroker_inbox WHERE id IN ?" + ON_SHARED_INBOX
 FIND = "SELECT 1 FROM redbroker_inbox WHERE id IN ?" + ON_SHARED_INBOX
 DATABASE_ROW = "database"
-READ_DATABASE_ID = f"SELECT stamp FROM redbroker_groups WHERE id = '{DATABASE_ROW}'"
+READ_STAMPS = "SELECT id, stamp FROM redbroker_groups WHERE id IN (?, ?)"
 
 
 class MissingRowError(Exception):
-    """The inbox lacks the row of the record before, so the database may have gone back."""
+    """The inbox lacks the row of the record before, or the database a checkpoint. So it may have gone back."""
 
 
 class OtherDatabaseError(Exception):
@@ -55,6 +55,9 @@ class TransactionGuard:
     """What the transaction of a call must find in its database, and what it has left there: see `group_watch.py`."""
 
     database_id: int
+    checkpoint_id: str
+    stamp: int
+    """Without a witness, the checkpoint must have this stamp, or a later one."""
     witness_id: str | None
     committed_rows: list[CommittedRow] = field(default_factory=list)
 
@@ -149,11 +152,11 @@ async def is_marked(database: Database, mark: Mark) -> bool:
 
 def _check_database(schema: TableSchema, connection: SqlConnection, guard: TransactionGuard) -> None:
     """Check a transaction that has found no witness. Raise unless it is in the right database, and needed none."""
-    database_ids = [database_id for (database_id,) in schema.execute(connection, READ_DATABASE_ID, ())]
-    if database_ids != [guard.database_id]:
+    stamps = dict(schema.execute(connection, READ_STAMPS, (DATABASE_ROW, guard.checkpoint_id)))
+    if stamps.get(DATABASE_ROW) != guard.database_id:
         raise OtherDatabaseError("The connection leads to another database than that of the group.")
-    if guard.witness_id is not None:
-        raise MissingRowError("The inbox lacks the row of the record before, so the database is checked first.")
+    if guard.witness_id is not None or stamps.get(guard.checkpoint_id, 0) < guard.stamp:
+        raise MissingRowError("The database lacks what was handled before this record, so it is checked first.")
 
 
 @functools.cache

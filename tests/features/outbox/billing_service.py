@@ -52,7 +52,8 @@ class Books:
         """Wait until these orders are booked. Fail if one is booked twice, or before an earlier one of its key."""
         expected = sorted(numbers)
         await until(lambda: len(self.read()) >= len(expected))
-        assert sorted(self.read(), key=get_key) == sorted(expected, key=get_key)
+        booked = sorted(self.read(), key=get_key)
+        assert booked == sorted(expected, key=get_key), booked
 
     def _connect(self) -> contextlib.closing[sqlite3.Connection]:
         return contextlib.closing(sqlite3.connect(self.engine.url.database))

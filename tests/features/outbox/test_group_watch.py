@@ -58,7 +58,8 @@ async def test_drawn_restores_restarts_and_failures(valkey: Server, books: Books
                 case "save":
                     backups.append(await asyncio.to_thread(books.save))
                 case "restore":
-                    await asyncio.to_thread(books.restore, draw.choice(backups[-3:]))
+                    del backups[max(1, len(backups) - draw.randrange(3)) :]
+                    await asyncio.to_thread(books.restore, backups[-1])
                 case "restart":
                     member = draw.choice(members)
                     await stacks[member].aclose()
