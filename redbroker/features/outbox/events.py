@@ -101,7 +101,7 @@ class Draft(NamedTuple):
     headers: EncodedHeaders
     start: StartTime
     due_ms: int = 0
-    schemas: dict[str, str] | None = None
+    schemas: dict[str, str | None] | None = None
     job: DraftJob | None = None
 
     @property

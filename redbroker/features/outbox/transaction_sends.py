@@ -15,7 +15,8 @@ import functools
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.client.errors import ProducerRecord
@@ -51,7 +52,8 @@ def check_outbox(declared: Declarations, database: Database) -> None:
         )
 
 
-class MarkedByUser(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class MarkedByUser:
     """The callback that `Inbox.is_new` leaves for the commit. It ends with the mark, so `Outbox.add` looks for it."""
 
     ids: SendIds
