@@ -159,6 +159,12 @@ SHOP = tuple(
     for row in SHOP_ROWS
     for library, title in SHOP_LIBRARIES.items()
 )
+SHOP_BATCHES = (
+    Measure("shop_batches_insert_rate", "`batch=200`: an insert for each event", "events/s"),
+    Measure("shop_batches_insert_ratio", "that insert, compared with the loop", "×", 1, at_least=8),
+    Measure("shop_batches_change_rate", "`batch=200`: a read, an update and an insert", "events/s"),
+    Measure("shop_batches_change_ratio", "these three, compared with the loop", "×", 1, at_least=8),
+)
 FLEET_SIZES = ("small", "large")
 FLEET_PROCESSES = {"elected": "the elected process", "sender": "each other sender", "pod": "a pod with 10 handlers"}
 FLEET_COSTS = {
@@ -205,6 +211,7 @@ ALL = (
     Measure("distance_round_trip", "round trip between the processes", "ms", 2),
     *DISTANCE,
     *SHOP,
+    *SHOP_BATCHES,
     *TYPED,
     *ASKING,
     DELAYED_EVENTS,

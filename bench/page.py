@@ -21,6 +21,7 @@ from bench.measures import (
     ONE_SEND,
     QUEUE_RATES,
     SHOP,
+    SHOP_BATCHES,
     SHOP_LIBRARIES,
     SHOP_ROWS,
     TYPED,
@@ -141,6 +142,10 @@ inserts, one transaction after another, and no broker. SQLAlchemy and Django use
 disk. A request is a call of FastAPI or Django without a socket or middleware. All processes share the cores. Rates are
 medians of five turns in one round. The speed of the machine can change by half from one row to the next, so compare the
 ratios. [Decision 52](decisions/0052-one-transaction.md) says where the time goes."""
+IN_BATCHES = """\
+The handler has `batch=200` and `inbox=`, and returns an event for each order. The time ends when the relay has sent
+them all. The loop does the same work with a transaction for each event. PostgreSQL has its defaults, and Valkey does
+not wait for its disk."""
 BESIDE_FASTSTREAM = """\
 A handler gets a Pydantic model, and returns another one as its result. One process runs it, on one Valkey over TCP.
 Both libraries keep the order of each key, and acknowledge an event only after its result is stored. A lone event is
@@ -190,9 +195,10 @@ def markdown() -> str:
     sends = newest_sends(runs)
     typed = newest_typed(runs)
     asking = newest_asking(runs)
-    shop = newest_shop(runs)
+    shop = newest_shop(runs, SHOP)
+    batches = newest_shop(runs, SHOP_BATCHES)
     rows = [*sends.items(), *queues.items(), *kafka.items(), *far.items(), *others.items(), *growth.items()]
-    rows += [*typed.items(), *asking.items(), *shop.items()]
+    rows += [*typed.items(), *asking.items(), *shop.items(), *batches.items()]
     return "\n".join(
         [
             "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
@@ -200,6 +206,7 @@ def markdown() -> str:
             *(beside_kafka(name, found) for name, found in kafka.items()),
             "",
             *shop_section(shop),
+            *batches_section(batches),
             *distance_section(far),
             "## The SDK, streams, queues and more",
             "",
@@ -221,10 +228,10 @@ def markdown() -> str:
     )
 
 
-def newest_shop(runs: list[Run]) -> dict[str, Newest]:
+def newest_shop(runs: list[Run], measures: tuple[Measure, ...]) -> dict[str, Newest]:
     """The newest rows about the service with a database."""
     try:
-        return {what.name: newest(runs, what.name, "valkey") for what in SHOP}
+        return {what.name: newest(runs, what.name, "valkey") for what in measures}
     except LookupError:
         return {}
 
@@ -238,6 +245,14 @@ def shop_section(results: dict[str, Newest]) -> list[str]:
         values = [value(row, results[f"shop_{row.name}_{library}"].contenders["valkey"]) for library in SHOP_LIBRARIES]
         lines.append(f"| {' | '.join([row.title, *values])} |")
     return ["## A service with a database", "", WITH_A_DATABASE, "", *lines, ""]
+
+
+def batches_section(results: dict[str, Newest]) -> list[str]:
+    """The lines about that service with batches; none without results."""
+    if not results:
+        return []
+    lines = [f"| {row.title} | {value(row, results[row.name].contenders['valkey'])} |" for row in SHOP_BATCHES]
+    return ["### In batches", "", IN_BATCHES, "", "| measure | SQLAlchemy |", "|---|--:|", *lines, ""]
 
 
 def newest_distance(runs: list[Run]) -> dict[str, Newest]:
@@ -413,7 +428,7 @@ def times(ratio: float) -> str:
 def machines(rows: list[tuple[str, Newest]]) -> list[str]:
     """A row for each day and machine, with the measures and the versions."""
     titles = dict.fromkeys(BESIDE_KAFKA, "beside Kafka") | OTHERS | dict.fromkeys(ROWS, "growth")
-    titles |= {what.name: "with a database" for what in SHOP}
+    titles |= {what.name: "with a database" for what in (*SHOP, *SHOP_BATCHES)}
     titles |= {what.name: "FastStream" for what in TYPED}
     titles |= {what.name: "requests" for what in ASKING}
     titles |= {what.name: "other job queues" for what in QUEUE_RATES}

@@ -29,6 +29,13 @@ class Invoice(Base):
     order_id: Mapped[int]
 
 
+class Customer(Base):
+    """What a handler of batches reads and changes."""
+
+    __tablename__ = "customers"
+    cents: Mapped[int]
+
+
 class Seen(Base):
     """Stands for the inbox."""
 

@@ -12,7 +12,7 @@ import sqlalchemy
 
 from bench.contenders import REDBROKER, SDK_CONTENDERS, Contender, Running, valkey
 from bench.distance import delay_s, proxy
-from bench.measures import SHOP, SHOP_LIBRARIES
+from bench.measures import SHOP, SHOP_BATCHES, SHOP_LIBRARIES
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from bench.servers import Server, ask, ask_ping, cpu_seconds
 from bench.shop.models import Base
@@ -115,6 +115,14 @@ def shop_fsync(contender: Contender, sizes: Sizes) -> Samples:
     return measure_backlog(contender, "fsync", fsync=True)
 
 
+def shop_batches(contender: Contender, sizes: Sizes) -> Samples:
+    """Bill in batches, with a PostgreSQL that has its defaults."""
+    with run_servers(contender, "--fsync=on") as servers, run_service("with_batches", servers.environment):
+        running = Running(environment=servers.environment)
+        figures, _ = run_client("services.shop_batches", running, direct_url=servers.direct_url)
+    return {f"shop_batches_{name}": Sample(value) for name, value in figures.items()}
+
+
 def shop_request(contender: Contender, sizes: Sizes) -> Samples:
     """Place orders, while the relay of another process sends their events."""
     samples: Samples = {}
@@ -152,7 +160,8 @@ def watch_idle(url: str, pids: Mapping[str, int]) -> dict[str, float]:
     return {**figures, "statements": float(statement_count) / IDLE_S}
 
 
+NAMES = [what.name for what in (*SHOP, *SHOP_BATCHES)]
 ALL = tuple(
-    Workload(run, [what.name for what in SHOP if what.name.startswith(run.__name__)], SDK_CONTENDERS, once=True)
-    for run in (shop_near, shop_far, shop_two, shop_fsync, shop_idle, shop_request)
+    Workload(run, [name for name in NAMES if name.startswith(run.__name__)], SDK_CONTENDERS, once=True)
+    for run in (shop_near, shop_far, shop_two, shop_fsync, shop_batches, shop_idle, shop_request)
 )
