@@ -88,7 +88,7 @@ async def test_each_group_with_an_inbox_bills_a_repeated_event_once(names: dict[
             await t.send("orders", {"customer": "ann"}, headers=[("outbox-id", b"orders/1")])
             await names["bill_customer"].options(headers=[("outbox-id", b"bills/1")]).send("ann")
         await t.settle()
-        assert await t.sent("invoices") == [{"customer": "ann"}]
+        assert await t.sent("invoices") == [{"customer": "ann"}] * 2  # from two of the groups
     reader_count = 4  # three groups and a queue
     assert read_column(names["engine"], "SELECT customer FROM invoices") == ["ann"] * reader_count
 

@@ -367,7 +367,7 @@ class TypedTopic[K = bytes, V = bytes]:
                          `ctx.send` returns the offset -1
         inbox            from `app.inbox(…)`. Each call is one transaction of its database, which is `ctx.db`. An event
                          that the group has handled before is skipped. All that the handler returns and sends goes into
-                         the outbox in that transaction. See docs/guides/inbox.md
+                         the outbox in that transaction. A batch has only the new events. See docs/guides/inbox.md
         batch            call the handler with a list of up to so many values of one partition, and a `BatchContext`.
                          `concurrency` and `timeout_s` then apply to calls. For `to`, it returns one result per value
         batch_wait       how long a record waits for a full batch, as "1s". Default: not at all

@@ -56,7 +56,17 @@ class BatchRecord:
                 await invoices.send(invoice_of(order), key=record.key)
     """
 
-    __slots__ = ("_failed_keys", "_group", "_has_call_ended", "_is_put_off", "_stored", "_topic", "error", "record")
+    __slots__ = (
+        "_failed_keys",
+        "_group",
+        "_has_call_ended",
+        "_is_mark_pending",
+        "_is_put_off",
+        "_stored",
+        "_topic",
+        "error",
+        "record",
+    )
 
     def __init__(self, record: ConsumerRecord, topic: str, group: str) -> None:
         self.record = record
@@ -68,6 +78,7 @@ class BatchRecord:
         self._has_call_ended = False
         self._failed_keys: FailedKeys | None = None
         self._is_put_off = False
+        self._is_mark_pending: Callable[[], bool] = lambda: False  # by `Inbox.is_new`, in an open transaction
 
     @property
     def key(self) -> Any:
@@ -96,7 +107,14 @@ class BatchRecord:
 
         If it waits, the later records of its key in this call are not done, and run again after it. Only the first
         error counts. Raises TypeError if `error` is not an exception, and RuntimeError if the handler has returned.
+
+        Raises `error` if `inbox.is_new` has marked the record in a transaction that is still open, to roll that back.
         """
+        self._note_failure(error)
+        if self._is_mark_pending():
+            raise error
+
+    def _note_failure(self, error: Exception) -> None:
         if not isinstance(error, Exception):
             raise TypeError(f'error = {error!r} is wrong: it is an exception, as in fail(ValueError("no customer")).')
         if self._has_call_ended:
@@ -133,7 +151,10 @@ class BatchRecord:
         CURRENT_BLOCK.set(Block(self, log_fields, owner=_get_task_or_thread(), outer=CURRENT_BLOCK.get()))
 
     def __exit__(self, error_type: object, error: BaseException | None, trace: object) -> bool:
-        """Fail this record with the exception of the block, and suppress it, unless the handler has ended."""
+        """Fail this record with the exception of the block, and suppress it, unless the handler has ended.
+
+        An exception also passes if it must roll back the record's row in an inbox, which would skip its retry.
+        """
         block = CURRENT_BLOCK.get()
         # The current block is not ours if the garbage collector closes the handler's coroutine after its event loop has
         # closed. This method then runs in another context, whose variables must stay as they are.
@@ -142,10 +163,10 @@ class BatchRecord:
             block.log_fields.__exit__(error_type, error, trace)
         if self._has_call_ended or not isinstance(error, Exception):
             return False
-        self.fail(error)
-        for record in _list_open_records():  # the exception may have cut their work short, too
-            record.fail(error)
-        return True
+        records = [self, *_list_open_records()]  # the exception may have cut their work short, too
+        for record in records:
+            record._note_failure(error)
+        return not any(record._is_mark_pending() for record in records)
 
 
 def _list_open_records() -> list[BatchRecord]:

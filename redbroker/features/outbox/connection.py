@@ -102,7 +102,7 @@ class SqlConnection(ABC):
 
     @abstractmethod
     def list_commit_callbacks(self) -> Iterable[object]:
-        """Return the callbacks for the commit, the latest first, without any that a savepoint may have undone."""
+        """Return the callbacks for the commit, the latest first, without those that a savepoint has undone."""
 
     @abstractmethod
     def is_transaction_intact(self) -> bool:

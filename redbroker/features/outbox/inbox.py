@@ -75,9 +75,9 @@ class Inbox:
 
         If another open transaction has recorded the same event, the call waits for its end.
 
-        If a batch shares one transaction, call this in a savepoint within `with record:`. Otherwise a record that fails
-        is committed as handled, and its retry is skipped. For later records of its key in that call, this returns False
-        and records nothing: they run again after it.
+        In a batch, prefer the option `inbox`. If a record fails while its row is in an open transaction, `with record:`
+        and `record.fail` raise the error, to roll that back. For later records of its key in that call, this returns
+        False and records nothing: they run again after it.
 
         Send with `outbox.add` in the same transaction. A send after its commit can be lost, because a repeated event
         is skipped. So it fails `app.test()`, and is on the list of problems.
@@ -148,7 +148,10 @@ class Inbox:
                 self._count_skip(event, call, calls_is_new=True)
             elif call is not None:
                 watch_sends = functools.partial(self._watch_sends, call, event)
-                connection.call_at_commit(MarkedByUser(self._create_send_ids([mark]), watch_sends))
+                marked = MarkedByUser(self._create_send_ids([mark]), watch_sends)
+                connection.call_at_commit(marked)
+                if isinstance(event, BatchRecord):
+                    event._is_mark_pending = lambda: marked in connection.list_commit_callbacks()
             return is_new
 
         return self._database.call_in_transaction(db, insert)
@@ -173,17 +176,20 @@ class Inbox:
 
     def _create_send_ids(self, marks: Sequence[Mark]) -> SendIds:
         """Return what makes the ids for the sends of a transaction in which these marks are new."""
-        return SendIds([mark.event for mark in marks], self._make_first_row_id)
+        marks_by_event = {id(mark.event): mark for mark in marks}
+        events = [mark.event for mark in marks]
+        return SendIds(events, lambda event: self._make_first_row_id(marks_by_event[id(event)]))
 
-    def _make_first_row_id(self, event: Context | BatchRecord | Job) -> str:
+    def _make_first_row_id(self, mark: Mark) -> str:
         """Return the id of an event's row under the first name of its group."""
+        event = mark.event
         if isinstance(event, Job):
-            return self._make_mark(event).row_id
-        first_name = ""
+            return mark.row_id
+        group = _get_group(event)
         for subscription in self._declared.subscriptions:
-            if (subscription.topic.name, subscription.group) == (event._topic, _get_group(event)):
-                first_name = subscription.first_group
-        return self._make_row_id(_identify(event, self._declared, earlier_group=first_name))
+            if subscription.first_group != group == subscription.group and subscription.topic.name == event._topic:
+                return self._make_row_id(_identify(event, self._declared, earlier_group=subscription.first_group))
+        return mark.row_id
 
     def _make_earlier_row_ids(self, event: Context | BatchRecord | Job) -> tuple[list[str], list[str]]:
         """Return the ids of an event's row under the earlier names of its group: all, and that of a reserved name."""
@@ -351,7 +357,7 @@ def _describe_doubtful_skip(event: Context | BatchRecord | Job, *, calls_is_new:
         return (
             f"{skip}, a retry or a resent dead letter, because its inbox knows the event. That is right if an earlier"
             " attempt has done the work. If that attempt has committed inbox.is_new without the work, the effect is"
-            " missing. Fix: let a failure roll back is_new, too. In a batch, use a savepoint within `with record:`."
+            " missing. Fix: let a failure roll back is_new, too, or use the option inbox=."
         )
     if not isinstance(event, Job) and event.origin.topic != topic:
         return (

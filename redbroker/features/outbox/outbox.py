@@ -1,6 +1,7 @@
 """The outbox: stores events and jobs in a transaction of the service. `app.outbox(…)` returns it."""
 
 import itertools
+import json
 from collections.abc import Coroutine, Sequence
 from datetime import datetime
 from functools import partial
@@ -33,11 +34,10 @@ if TYPE_CHECKING:
 Later = Coroutine[Any, Any, str]
 INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) SELECT"
 ONE_ROW = ", ".join("?" for _ in Event._fields)
-COLUMN_LISTS = (
-    "unnest(CAST(? AS text[]), CAST(? AS text[]), CAST(? AS bigint[]), CAST(? AS bytea[]), CAST(? AS bytea[]),"
-    " CAST(? AS text[]))"
-)
-"""On PostgreSQL, a table of events in their order. It takes a list for each field of `Event`."""
+JSON_ROWS = """event ->> 0, event ->> 1, CAST(event -> 2 AS bigint), decode(event ->> 3, 'hex'),
+    decode(event ->> 4, 'hex'), event ->> 5, NOW_MS
+    FROM jsonb_array_elements(CAST(CAST(? AS text) AS jsonb)) AS event"""
+"""On PostgreSQL, it selects events from one string, in their order. A driver takes much longer to encode lists."""
 INSERTED_EVENTS_MAX = 1_000
 """For one statement. SQLite limits its arguments."""
 
@@ -209,7 +209,7 @@ def _build_insert(dialect: str, rows: Sequence[Event]) -> tuple[str, Sequence[An
     if len(rows) == 1:
         return f"{INSERT} {ONE_ROW}, NOW_MS{condition}", rows[0]
     if dialect == "postgresql":
-        return f"{INSERT} *, NOW_MS FROM {COLUMN_LISTS}{condition}", tuple(map(list, zip(*rows, strict=True)))
+        return f"{INSERT} {JSON_ROWS}{condition}", (json.dumps(rows, default=lambda data: data.hex()),)
     all_rows = ", ".join(f"({ONE_ROW})" for _ in rows)
     return f"{INSERT} *, NOW_MS FROM (VALUES {all_rows})", tuple(itertools.chain.from_iterable(rows))
 

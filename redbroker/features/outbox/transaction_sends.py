@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.sending.handler_call import CURRENT_CALL
+from redbroker.base.durations import StartTime
 from redbroker.client.errors import ProducerRecord
 from redbroker.client.producer.validation import check_record, encode_record
 from redbroker.client.types import Sent
@@ -29,7 +30,6 @@ from redbroker.features.outbox.held_events import HeldEvents
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
-    from redbroker.base.durations import StartTime
     from redbroker.features.jobs.app.queue import Queue
     from redbroker.features.outbox.connection import SqlConnection
     from redbroker.features.outbox.database import Database
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from redbroker.features.outbox.send_ids import SendIds
 
 UNKNOWN = -1
+AT_ONCE = StartTime()
 HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."
 
 _BLOCKING_CALL_EVENTS: ContextVar[list[Event] | None] = ContextVar("redbroker_blocking_call_events", default=None)
@@ -159,7 +160,7 @@ class TransactionSends:
         key, value = self.sender.to_bytes(topic, key, value)
         key, value, _, nbytes = encode_record(topic, key, value, headers=(), encode_key=None, encode_value=None)
         check_record(stored_topic, ProducerRecord(topic, value, key), nbytes, self.sender.clock.now_ms())
-        event = self._make_event(draft_record(self.sender, topic, key, value))
+        event = self._make_event(Draft(topic, key, value, headers=(), start=AT_ONCE))
         if not self._hold(event):
             self._declared.outbox._insert(self.connection, [event])
         return True

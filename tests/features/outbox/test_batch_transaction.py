@@ -12,6 +12,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from redbroker import BatchContext, RedBroker, Retry
 from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import column
+from tests.support.servers import Server
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -125,7 +127,7 @@ async def test_each_event_has_one_effect_and_one_result(
             await t.advance(seconds)
             sent += await t.sent(service.sent)
             dead_numbers = {int(record.value) for record in await t.records("dead")}
-            assert t.failures is not None
+            assert t.failures or count < EVENTS
 
     assert dead_numbers == service.bad_numbers != set()
     invoices = column(engine, INVOICES)
@@ -267,6 +269,62 @@ async def test_a_record_cannot_be_marked_twice_or_fail_after_the_handler(engine:
     async with app.test() as t:
         await send(t, orders, [1])
     assert len(errors) == 1
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pg8000", "pysqlite"])
+async def test_rows_that_are_inserted_together_keep_their_bytes(engine: sa.Engine) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+    sent = app.topic("sent", partitions=1)
+    values = [bytes(range(256)), b"", None]
+    headers = [('"ä%', b"\0\\\xff")]
+
+    @app.topic("orders", key=str, value=int).subscribe(group="billing", inbox=app.inbox(engine), batch=1)
+    def bill(_numbers: list[int], ctx: BatchContext) -> None:
+        for value in values:
+            outbox.add(ctx.db, sent, value, key=value, headers=headers)
+
+    async with app.test() as t:
+        await send(t, "orders", [1])
+        records = await t.records(sent)
+    assert [(record.key, record.value) for record in records] == [(value, value) for value in values]
+    assert all(headers[0] in record.headers for record in records)
+
+
+async def test_an_outage_within_a_batch_uses_no_attempt(valkey: Server, url: sa.URL, engine: sa.Engine) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    admin = sa.create_engine(url.set(database="postgres"), poolclass=sa.NullPool)
+    calls = []
+
+    def allow_connections(is_allowed: bool) -> None:
+        with admin.begin() as db:
+            db.exec_driver_sql(f'ALTER DATABASE "{url.database}" ALLOW_CONNECTIONS {is_allowed}')
+            others = f"FROM pg_stat_activity WHERE datname = '{url.database}' AND NOT {is_allowed}"
+            db.exec_driver_sql(f"SELECT pg_terminate_backend(pid, 5000) {others}")
+
+    @orders.subscribe(
+        group="billing", inbox=app.inbox(engine), batch=6, batch_wait="20s", retry=Retry(attempts=1), dlq="dead"
+    )
+    def bill(numbers: list[int], ctx: BatchContext) -> None:
+        calls.append(numbers)
+        for number, record in zip(numbers, ctx.records, strict=True):
+            with record:
+                if number == 3 and len(calls) == 1:
+                    allow_connections(False)
+                ctx.db.execute(BILL, {"number": number})
+
+    def read_health(name: str) -> Any:
+        return app.health()["subscriptions"][0][name]
+
+    async with app:
+        for number in range(6):
+            await orders.send(number, key=str(number % 2))
+        await until(lambda: read_health("outages"))
+        allow_connections(True)
+        await until(lambda: read_health("handled") + read_health("dead") == 6)
+        assert read_health("dead") == read_health("retried") == 0
+    assert sorted(column(engine, INVOICES)) == [*range(6)]
 
 
 DJANGO_SERVICE = """

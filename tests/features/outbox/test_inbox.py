@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
 
 from redbroker import (
     Avro,
@@ -314,34 +315,44 @@ async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -
 @pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
 @pytest.mark.parametrize("has_savepoint", [False, True])
-async def test_a_failed_record_of_a_batch_is_retried_with_a_savepoint_and_reported_without(
-    engine: sa.Engine, caplog: pytest.LogCaptureFixture, has_savepoint: bool
+@pytest.mark.parametrize("failure", ["raise", "fail", "raise later", "fail at the end"])
+async def test_a_failed_record_of_a_batch_is_retried_with_or_without_a_savepoint(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture, has_savepoint: bool, failure: str
 ) -> None:
     app = RedBroker()
     inbox = app.inbox(engine)
-    orders = app.topic("orders", value=str, partitions=1)
-    handled = []
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    calls = []
 
-    @orders.subscribe(group="billing", batch=3, retry=Retry(attempts=2), dlq="dead")
-    async def bill(values: list[str], ctx: BatchContext) -> None:
-        with engine.begin() as db:
-            for value, record in zip(values, ctx.records, strict=True):
-                with record, db.begin_nested() if has_savepoint else contextlib.nullcontext():
-                    if inbox.is_new(db, record):
-                        if (value, record.attempt) == ("b", 1):
-                            raise ConnectionError
-                        handled.append(value)
+    @orders.subscribe(group="billing", batch=3, batch_wait="1s", retry=Retry(attempts=2), dlq="dead")
+    def bill(numbers: list[int], ctx: BatchContext) -> None:
+        calls.append(numbers)
+        bad = [record for record in ctx.records if (record.record.value, record.attempt) == (2, 1)]
+        with Session(engine) as db, db.begin():
+            for number, record in zip(numbers, ctx.records, strict=True):
+                with record:
+                    with db.begin_nested() if has_savepoint else contextlib.nullcontext():
+                        if inbox.is_new(db, record):
+                            db.execute(sa.text(f"INSERT INTO invoices (number) VALUES ({number})"))
+                        with db.begin_nested() as unrelated:
+                            db.connection()
+                            unrelated.rollback()
+                        if record in bad and failure == "fail":
+                            record.fail(ConnectionError())
+                        assert not (record in bad and failure == "raise")
+                    assert not (record in bad and failure == "raise later")
+            if bad and failure == "fail at the end":
+                bad[0].fail(ConnectionError())
 
     async with app.test() as t:
-        await t.send("orders", "first")
+        for number in (1, 2, 3):
+            await t.send(orders, number, key=str(number))
         await t.advance(5)
-        assert not count_warnings(caplog, "inbox")
-        await asyncio.gather(*(orders.send(value) for value in "abc"))
-        await t.advance(5)
-        assert t.failures
-    assert sorted(handled) == (["a", "b", "c", "first"] if has_savepoint else ["a", "c", "first"])
-    assert count_warnings(caplog, "inbox") == (0 if has_savepoint else 1)
-    assert count_warnings(caplog, "skips orders:0:2") == (0 if has_savepoint else 1)
+        assert len(t.failures) == 1
+    assert sorted(column(engine, "SELECT number FROM invoices")) == [1, 2, 3]
+    assert not count_warnings(caplog, "inbox")
+    if has_savepoint and failure in ("raise", "fail"):  # it has undone the record, so the others are committed at once
+        assert calls == [[1, 2, 3], [2]]
 
 
 @pytest.mark.parametrize("driver", ["pysqlite"])

@@ -117,13 +117,10 @@ class SqlalchemyConnection(SqlConnection):
             del vars(self._db)[LOOK]
 
     def call_at_commit(self, callback: Callable[[], None]) -> None:
-        writes = track_writes(self._db)
-        writes.at_commit = callback
-        writes.may_be_undone = False
+        track_writes(self._db).at_commit.append(callback)
 
     def list_commit_callbacks(self) -> Iterable[object]:
-        writes = track_writes(self._db)
-        return [] if writes.at_commit is None or writes.may_be_undone else [writes.at_commit]
+        return reversed(track_writes(self._db).at_commit)
 
     def is_transaction_intact(self) -> bool:
         return self._db.in_transaction() and not self._db.invalidated

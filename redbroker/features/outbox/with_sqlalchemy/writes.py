@@ -8,7 +8,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from sqlalchemy import Connection, Dialect, NestedTransaction, Transaction, event
@@ -40,15 +40,19 @@ class Writes:
     has_changes    whether it has changed rows, apart from adding events
     event_topic    the topic of an event about which no commit or rollback has decided yet
     before_write   is called before each write, and may refuse it
-    at_commit      is called when it commits
-    may_be_undone  whether a savepoint was rolled back since `at_commit` was set
+    at_commit      the last one is called when it commits. The rollback of a savepoint removes those from within it
+    savepoints     for each open one that has begun since: how long `at_commit` was then
     """
 
     has_changes: bool = False
     event_topic: str | None = None
     before_write: Callable[[], None] | None = None
-    at_commit: Callable[[], None] | None = None
-    may_be_undone: bool = False
+    at_commit: list[Callable[[], None]] = field(default_factory=list)
+    savepoints: list[int] = field(default_factory=list)
+
+    def end_savepoint(self) -> int:
+        """Forget the innermost savepoint, and return how many of `at_commit` are from before it."""
+        return self.savepoints.pop() if self.savepoints else 0
 
 
 def track_writes(connection: Connection) -> Writes:
@@ -79,6 +83,7 @@ def listen_to_writes() -> None:
     """Set up the checks, once for all engines."""
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         event.listen(Dialect, name, check_statement)
+    call_before(Connection, "begin_nested", _note_savepoint)
     call_before(Transaction, "commit", _check_commit)
     call_before(Transaction, "rollback", _note_rollback)
     call_before(Transaction, "close", _note_rollback)
@@ -102,8 +107,15 @@ def check_statement(_cursor: object, sql: str, *arguments_and_context: Any) -> N
     writes.has_changes = True
 
 
+def _note_savepoint(connection: Connection) -> None:
+    if writes := vars(connection).get(WRITES):
+        writes.savepoints.append(len(writes.at_commit))
+
+
 def _check_commit(transaction: Transaction) -> None:
     connection = transaction.connection
+    if isinstance(transaction, NestedTransaction) and transaction.is_active:
+        track_writes(connection).end_savepoint()
     if transaction is not connection.get_transaction():  # a savepoint, or it has ended
         return
     if _is_beside_handler(connection) and _has_changed_tables(connection):
@@ -113,8 +125,8 @@ def _check_commit(transaction: Transaction) -> None:
             connection.invalidate()  # nothing must commit if the caller catches the error
             raise
     writes: Writes | None = vars(connection).get(WRITES)
-    if writes is not None and writes.at_commit is not None:
-        writes.at_commit()
+    if writes is not None and writes.at_commit:
+        writes.at_commit[-1]()
     _end_writes(connection)
     vars(connection)[HAS_COMMITTED] = True
 
@@ -127,7 +139,7 @@ def _note_rollback(transaction: Transaction) -> None:
     elif isinstance(transaction, NestedTransaction) and transaction.is_active:
         writes = track_writes(connection)
         writes.event_topic = None
-        writes.may_be_undone = True
+        del writes.at_commit[writes.end_savepoint() :]
 
 
 def _end_writes(connection: Connection) -> None:
