@@ -341,9 +341,7 @@ class RedBroker(StreamSources):
         """
         return sets.JobSet(self._sender, str(id))
 
-    def outbox(
-        self, database: Any, *, poll: Duration | None = "auto", lock: Duration = "10s", strict: bool = False
-    ) -> "Outbox":
+    def outbox(self, database: Any, *, poll: Duration | None = "auto", lock: Duration = "10s") -> "Outbox":
         """Declare the outbox, which sends events and jobs only if a transaction of your database commits.
 
         outbox = app.outbox(engine)
@@ -355,15 +353,13 @@ class RedBroker(StreamSources):
                   connection is spare, and otherwise waits 20 ms; on PostgreSQL, 500 ms after a minute without events.
                   Above 100 events a second, it lets rows gather for up to 20 ms, or 100 ms in a busy process
         lock      if the process that sends dies or hangs, another one continues after this time
-        strict    after Redis has lost all its data, the relay waits for `redbroker outbox move`; with `kafka://`, only
-                  once the workers have restarted
 
         Raises RuntimeError if the app is running, ValueError if it has an outbox already, and `SettingsError` with
         `acks=0` or `acks=1`. Raises TypeError or ValueError for an unsupported `database`. See docs/guides/outbox.md.
         """
         from redbroker.features.outbox.outbox import Outbox
 
-        outbox = Outbox(self._declared, database, poll, lock, strict=strict)
+        outbox = Outbox(self._declared, database, poll, lock)
         self._declared.outbox = outbox
         return outbox
 

@@ -91,4 +91,5 @@ INDEX: Mapping[int, Entry] = {
     21074: Entry("request_keys", 0, 0),
     21075: Entry("store_declarations", 0, 0),
     21076: Entry("produce_delayed", 0, 0),
+    21077: Entry("witness", 0, 0),
 }

@@ -270,7 +270,7 @@ async def assemble(
         *(check() for check in second_checks),
         engine.workers.refresh(),
         engine.pressure.check(),
-        _load_or_create_cluster_id(storage, keys, settings),
+        load_or_create_cluster_id(storage, keys, settings),
     )
     if any(topic.tiered for topic in engine.topics.all().values()):
         # Import the reader of the bucket now, because the first read would do so while its timeout runs.
@@ -285,7 +285,7 @@ async def assemble(
     return engine
 
 
-async def _load_or_create_cluster_id(storage: Storage, keys: MetaKeys, settings: Settings) -> str:
+async def load_or_create_cluster_id(storage: Storage, keys: MetaKeys, settings: Settings) -> str:
     """Return the id that all workers with this key prefix report to clients. The first worker creates it."""
     if settings.cluster_id:
         return settings.cluster_id

@@ -39,6 +39,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         duplicates       duplicates of idempotent producers, counted so that WAIT covers the reply to them
         delays           delayed records that were ever stored; it numbers them, see lua/lib/delayed.lua
         events           the id of the last delayed event, see lua/store_events.lua
+        witnesses        how far outboxes have come with delayed records, see lua/lib/witnesses.lua
         staged <producer id> <number>   a transaction with delayed events, see lua/lib/staged_events.lua
         followed         the largest offset of a record whose unique key was taken over, see lua/lib/delayed.lua
         rid              replication id of the master that wrote last; or its tokens, see redis/service/library.py
@@ -187,6 +188,7 @@ Cluster: rb:{meta}:…
                             `declarations`, `shapes` and `senders` have the types of apps, see reports/declarations.py
                             The part `unread` counts records that were deleted unread, see lua/add_unread.lua
     outbox_marks   hash     which rows of an outbox are meant for this storage, see features/outbox/embedded_origins.py
+    witnessed      zset     the ids of the topics that outboxes have sent to, see lua/witness_topic.lua
     own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see metadata/own_rules.py
     maintainer     hash     the lease to maintain without workers, see lua/elect.lua; it expires. `:<checksum>` follows
                             for other settings, and `:topic:<name>` for the senders of a compacted topic
@@ -444,6 +446,7 @@ class MetaKeys:
         "unlogged",
         "versions",
         "waste",
+        "witnessed",
         "workers",
     )
 
@@ -486,6 +489,7 @@ class MetaKeys:
         self.missing = f"{stem}missing".encode()
         self.absent = f"{stem}absent".encode()
         self.outbox_marks = f"{stem}outbox_marks".encode()
+        self.witnessed = f"{stem}witnessed".encode()
         self.own_rules = f"{stem}own_rules".encode()
 
     def activity(self, part: str) -> tuple[bytes, bytes]:

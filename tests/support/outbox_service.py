@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from redbroker import Context, RedBroker, outbox_tables
-from redbroker.features.outbox import dispatcher, reader
+from redbroker.features.outbox import dispatcher, reader, sent_rows
 from redbroker.features.outbox.database import Statements
 
 METADATA = sa.MetaData()
@@ -46,9 +46,10 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
             os.kill(os.getpid(), signal.Signals[name])
 
     async def run(self: Statements, sql: str, *arguments: Any, run: Any = Statements.run, **options: Any) -> Any:
-        reach("sent" if sql == dispatcher.DELETE else "")
+        is_deletion = sent_rows.DELETE in sql  # on PostgreSQL, the statement also keeps the rows
+        reach("sent" if is_deletion else "")
         rows = await run(self, sql, *arguments, **options)
-        if sql == dispatcher.DELETE:
+        if is_deletion:
             reach("deleted")
         elif sql == reader.NEW and rows:
             reach("read")
@@ -56,9 +57,9 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
             reach("")
         return rows
 
-    async def send(*arguments: Any, send: Any = dispatcher.send_event) -> None:
+    async def send(*arguments: Any, send: Any = dispatcher.send_event, **options: Any) -> Any:
         reach("sending")
-        await send(*arguments)
+        return await send(*arguments, **options)
 
     Statements.run = run
     dispatcher.send_event = send

@@ -54,10 +54,11 @@ class RelayWatch:
             self.statements.append(sql)
             return rows
 
-        async def send(declared: Any, event: Event) -> None:
+        async def send(declared: Any, event: Event, *arguments: Any, **options: Any) -> Any:
             await self.before_send(event)
-            await send_event(declared, event)
+            stored = await send_event(declared, event, *arguments, **options)
             self.stored.append(bytes(event.value or b"").decode())
+            return stored
 
         monkeypatch.setattr(Statements, "run", run)
         monkeypatch.setattr(dispatcher, "send_event", send)

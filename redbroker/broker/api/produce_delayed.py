@@ -7,6 +7,7 @@
   present if it has passed. The timestamp in the batch is ignored, so no client can make retention keep a record longer.
 * `sender` is a random id, and `number` rises with each new call of this sender for the partition. A call that is
   repeated stores nothing twice.
+* If the batches are pinned to a leader epoch (`engine/log/witnesses.py`), they are stored only in that one.
 * With a `transactional_id`, the partition is added to the producer's transaction, and the events share its outcome.
 """
 
@@ -23,6 +24,7 @@ from redbroker.broker.requests.topic_lookup import check_partition, find_topics,
 from redbroker.engine.log.compression import SMALL_BYTES, AutoCompression
 from redbroker.engine.log.delayed_events import DelayedEvent
 from redbroker.engine.log.event_batch import build_event_batch, compute_timestamp_ms
+from redbroker.engine.log.witnesses import copy_pin
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.rules.producer_epoch import ProducerEpoch
 from redbroker.security.permissions import Permission
@@ -180,10 +182,11 @@ def convert_events(topic: Topic, partition_data: Any, now_ms: int) -> list[Delay
     events = []
     for event in partition_data.events:
         start = parse_start(event)
-        record = parse_record(topic, unread[: event.batch_bytes])
+        sent_batch = unread[: event.batch_bytes]
+        record = parse_record(topic, sent_batch)
         unread = unread[event.batch_bytes :]
         record = record._replace(timestamp=compute_timestamp_ms(start, now_ms))
-        batch = build_event_batch(topic, record, compression)
+        batch = copy_pin(sent_batch, build_event_batch(topic, record, compression))
         events.append(DelayedEvent(start.due_ms, start.delay_ms, batch))
     return events
 

@@ -111,7 +111,7 @@ class Producer:
                 await engine.topics.catch_up(())
             self._engine = engine
             self._stack = stack.pop_all()
-        self._state = ProducerState(engine, self.config, self._pool, self._connection.clock)
+        self._state = self._create_state()
         self._state.troubles = self._connection._troubles
         self._state.idleness.allow()  # the process may stop polling Redis while it sends nothing
         self._topics = KnownTopics(self._state)
@@ -444,6 +444,10 @@ class Producer:
         return dict(self._state.sent), dict(self._state.failed)
 
     # --- inside ------------------------------------------------------------------------------------------------
+
+    def _create_state(self) -> ProducerState:
+        """Return what the queues of this producer share. A subclass can choose other queues with it."""
+        return ProducerState(self._engine, self.config, self._pool, self._connection.clock)
 
     async def _raise_unread_error(self) -> None:
         unread_error = await self._take_unread_error()

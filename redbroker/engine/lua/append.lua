@@ -14,6 +14,8 @@
 -- With replicas, the high watermark that the caller knows is stored in the same write. If none is stored yet, there
 -- were no replicas before: then it is the log end before this call.
 --
+-- A batch that is pinned to another leader epoch is FENCED_LEADER_EPOCH, unless it is a duplicate.
+--
 -- If the log has records but its stream is missing, Redis has evicted or deleted it. Nothing is appended after the
 -- gap.
 --
@@ -44,7 +46,7 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS KAFKA_STORAGE_ERROR
 -- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
 -- USES     reject wrong_topic leader_epoch in_sync_replicas producers high_watermark allow_when_full transactions
--- USES     clock delayed announce write_times staged_events
+-- USES     clock delayed announce write_times staged_events pinned_epoch
 
 local PUBLISHED_BYTES_MAX = 2048
 local EXACT_MAX = 2 ^ 53
@@ -152,6 +154,7 @@ for i = REST, #ARGV do
       verdict = 'OUT_OF_ORDER_SEQUENCE_NUMBER'
     end
   end
+  if verdict == 'next' and (pinned_epoch(batch) or epoch) ~= epoch then verdict = 'FENCED_LEADER_EPOCH' end
   if verdict == 'next' then
     local last_text = delta == 0 and end_text or string.format('%d', last)
     local entry_id = epoch_text .. '-' .. last_text

@@ -8,6 +8,8 @@
 -- `transaction` is empty, or "<producer id> <number>" of a transaction of `name`. The call then opens it here as a
 -- first batch would, so that its marker is appended here. The events are staged (see lib/staged_events.lua).
 --
+-- If the batches are pinned to a leader epoch, they are stored only in that one, and raise the witness of `sender`.
+--
 -- Ids grow, so events with the same time keep their order. They follow the clock, so a new state repeats none.
 --
 -- KEYS     state producers transactions open delayed delayed_batches
@@ -15,8 +17,9 @@
 -- REST     due_ms delay_ms batch
 -- RETURNS  previous_number
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
+-- ERRORS   FENCED_LEADER_EPOCH
 -- USES     reject wrong_topic leader_epoch in_sync_replicas producers transactions delayed staged_events announce
--- USES     write_for_wait
+-- USES     write_for_wait pinned_epoch witnesses
 
 local IDS_PER_MS = 100
 local FIELDS = 3 -- the arguments of one event
@@ -33,6 +36,11 @@ local previous_number = tonumber(string.match(redis.call('HGET', producers, send
 if call_number <= previous_number then
   write_for_wait(delayed_batches)
   return previous_number
+end
+
+local epoch = pinned_epoch(ARGV[REST + 2])
+if epoch and not is_in_epoch(state, epoch) then
+  return reject('FENCED_LEADER_EPOCH', 'the events are pinned to a leader epoch that is over')
 end
 
 local writer, number = string.match(transaction, '^(%x+) (%d+)$')
@@ -53,6 +61,7 @@ local last_id = string.format('%.0f', first_id + (#ARGV - REST + 1) / FIELDS - 1
 redis.call('HSET', state, 'events', last_id)
 if previous_number < 0 then expire_producers(producers, tonumber(time[1]), expiration_s, producers_max) end
 redis.call('HSET', producers, sender_field, string.format('%.0f %s', call_number, time[1]))
+if epoch then store_witness(state, epoch, sender, call_number) end
 
 -- 3. Open the transaction, and its staging.
 local staged_score

@@ -12,6 +12,8 @@ send_ids.py                           the ids of what it sends, which are the sa
 added_tables.py                       whether the database has a table that its last migration may predate
 other_writes.py, lost_events.py       slips: a write beside such a handler, and an event or send after the commit
 lock.py, ownership.py, handover.py    which relay may send which rows
+repairs.py, receipts.py               what Redis has lost. sent_rows.py and kept_runs.py keep the sent events
+relay_producer.py, loss_reports.py    no send passes a loss, and the list of problems names it
 wakeups.py, listener.py, pace.py      when the relay reads
 database.py, dialects.py              SQL. connection.py, connector.py and open_transaction.py say what it needs
 with_django/, with_sqlalchemy/        implement that. libraries.py chooses one, and the other is never imported

@@ -61,16 +61,16 @@ class TableState(NamedTuple):
 
 
 def decide(
-    table: TableState, cluster: Cluster, *, has_address: bool, owned_id: str | None, strict: bool
+    table: TableState, cluster: Cluster, *, has_address: bool, owned_id: str | None, is_disposable: bool
 ) -> TableAccess:
     """Return what a relay of `cluster` does with a table.
 
     Without `has_address`, it has the default storage. `owned_id` is the cluster id that the table had when this relay
-    last owned it. With `strict`, a Redis that has lost all its data counts as another cluster.
+    last owned it. A Redis that has lost all its data counts as another cluster, unless it `is_disposable`.
 
     own       the table belongs to its cluster, so it sends all rows
     claim     the table has no cluster, and gets this one
-    replace   the table gets this cluster, because the Redis of its earlier one has lost all its data
+    replace   the table gets this cluster, because the disposable Redis of its earlier one has lost all its data
     borrow    it sends only the rows that were added with its storage
     wait      a relay that names no cluster holds the lock, so it is too early to claim the table
     refuse    it sends nothing, and leaves the lock to a relay that can send the rows
@@ -85,7 +85,7 @@ def decide(
     # A table with another id than `owned_id` was moved, so the relay must not take it back.
     has_lost_data = has_same_address if owned_id is None else table.cluster.id == owned_id
     if has_lost_data:
-        if strict:
+        if not is_disposable:  # it may be another installation at the same address, or a backup may be on its way
             return "refuse"
         if not cluster.id:  # Redis gets its next id when a process starts
             return "own"

@@ -15,10 +15,13 @@ from redbroker.base.progress import DueStep
 from redbroker.features.outbox.database import Statements, describe_error
 from redbroker.features.outbox.events import send_event
 from redbroker.features.outbox.reader import BYTES_MAX, ROWS_MAX, Row, Skipped
+from redbroker.features.outbox.relay_producer import is_fenced
+from redbroker.features.outbox.sent_rows import SELECTED_ROWS, StoredRow, select_rows
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.features.outbox.ownership import Ownership
+    from redbroker.features.outbox.repairs import Repairs
 
 RETRY_MS = 5_000
 HELD_ROWS_MAX = 10 * ROWS_MAX
@@ -28,8 +31,6 @@ TOPIC_KEYS_MAX = ROWS_MAX // 2
 TOPIC_BYTES_MAX = BYTES_MAX // 2
 """With so many keys or bytes being sent, a topic is skipped. So one that cannot be written leaves room for others."""
 
-SELECTED_ROWS = "id IN ? AND event_id IN ?"  # SQLite uses an id again, and so can PostgreSQL after a failover
-DELETE = f"DELETE FROM redbroker_outbox WHERE {SELECTED_ROWS}"
 FAIL = f"UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE {SELECTED_ROWS}"
 
 
@@ -54,16 +55,18 @@ class Dispatcher:
         declared: Declarations,
         sql: Statements,
         ownership: Ownership,
+        repairs: Repairs,
         may_send: Callable[[], bool],
         on_key_done: Callable[[], None],
     ) -> None:
         self._declared = declared
         self._sql = sql
         self._ownership = ownership
+        self._repairs = repairs
         self._may_send = may_send
         self._on_key_done = on_key_done
         self._busy_keys: dict[int, BusyKey] = {}  # by their hash, in the order of their start
-        self._stored_rows: list[Row] = []  # not deleted yet
+        self._stored_rows: list[StoredRow] = []  # still in the outbox
         self.sent_count = 0
 
     @property
@@ -74,7 +77,7 @@ class Dispatcher:
     @property
     def is_at_limit(self) -> bool:
         """Whether rows of keys that are not busy may have to wait, because memory or the share of a topic is full."""
-        return not self._has_room() or bool(self.list_skipped().topics)
+        return not self._has_room() or bool(self._list_full_topics())
 
     @property
     def needs_release(self) -> bool:
@@ -108,11 +111,11 @@ class Dispatcher:
     async def release_done_keys(self, *, marks_failures: bool = True) -> list[BusyKey]:
         """Write the outcomes to the table. Return the keys that are done, which are no longer busy.
 
-        Stored rows are deleted. With `marks_failures`, a failed one gets its error, and the time of its retry. If the
-        database fails, the next call writes all that again.
+        Stored rows leave the outbox. With `marks_failures`, a failed one gets its error, and the time of its retry.
+        If the database fails, the next call writes all that again.
         """
         done_keys = {key_hash: key for key_hash, key in self._busy_keys.items() if key.task.done()}
-        await self._delete_stored_rows()
+        await self._keep_stored_rows()
         if marks_failures:
             await self._mark_failures(done_keys.values())
         for key_hash in done_keys:
@@ -137,18 +140,23 @@ class Dispatcher:
         return self._has_room()
 
     def list_skipped(self) -> Skipped:
-        """Return what the next read must leave out: the topics that have used their share, and other busy keys."""
+        """Return what the next read must leave out: topics that are closed or have used their share, and busy keys."""
+        topics = self._list_full_topics() + self._repairs.list_closed()
+        key_hashes = [key_hash for key_hash, key in self._busy_keys.items() if key.topic not in topics]
+        return Skipped(topics, key_hashes)
+
+    def list_busy_topics(self) -> set[str]:
+        """Return the topics of the busy keys."""
+        return {key.topic for key in self._busy_keys.values()}
+
+    def _list_full_topics(self) -> list[str]:
         key_counts = Counter[str]()
         sizes = Counter[str]()
         for key in self._busy_keys.values():
             if key.rows:
                 key_counts[key.topic] += 1
                 sizes[key.topic] += key.rows[0].size
-        topics = [
-            topic for topic in key_counts if key_counts[topic] >= TOPIC_KEYS_MAX or sizes[topic] >= TOPIC_BYTES_MAX
-        ]
-        key_hashes = [key_hash for key_hash, key in self._busy_keys.items() if key.topic not in topics]
-        return Skipped(topics, key_hashes)
+        return [topic for topic in key_counts if key_counts[topic] >= TOPIC_KEYS_MAX or sizes[topic] >= TOPIC_BYTES_MAX]
 
     def list_due_steps(self) -> list[DueStep]:
         """Return a step for each topic with busy keys. It advances with the key that has been busy for longest."""
@@ -165,7 +173,7 @@ class Dispatcher:
         instance = self._declared.sender.instance
         if instance is None:
             return errors
-        for step in instance.producer._list_due_steps():
+        for step in (self._repairs.producer or instance.producer)._list_due_steps():
             if step.partition is not None and step.reason is not None:
                 topic, _ = step.partition.rsplit(":", 1)
                 errors[topic] = step.reason
@@ -173,25 +181,37 @@ class Dispatcher:
 
     def _has_room(self) -> bool:
         held_rows = [row for key in self._busy_keys.values() for row in key.rows]
-        held_rows += self._stored_rows
+        held_rows += [row for row, _ in self._stored_rows]
         return len(held_rows) < HELD_ROWS_MAX and sum(row.size for row in held_rows) < HELD_BYTES_MAX
 
     async def _send_in_order(self, key: BusyKey) -> None:
         """Send the rows of a key, up to the first that fails."""
         try:
-            while key.rows and self._may_send():
-                self._ownership.check_event(key.rows[0].event)
-                await send_event(self._declared, key.rows[0].event)
-                self._stored_rows.append(key.rows.popleft())
+            while key.rows and self._may_send() and not self._repairs.is_closed(key.topic):
+                self._stored_rows.append(await self._send_row(key.rows[0]))
+                key.rows.popleft()
                 self.sent_count += 1
         except Exception as error:
-            key.error = error
+            if is_fenced(error):
+                self._repairs.close_topic(key.topic)
+            else:
+                key.error = error
         self._on_key_done()
 
-    async def _delete_stored_rows(self) -> None:
+    async def _send_row(self, row: Row) -> StoredRow:
+        """Send a row, and return it with its receipt, if it is to be kept."""
+        self._ownership.check_event(row.event)
+        producer = self._repairs.producer
+        store = self._declared.sender.store if producer is None else producer.store
+        stored = await send_event(self._declared, row.event, store, is_resent=row.is_resent)
+        if producer is None or stored is None:
+            return StoredRow(row, receipt=None)
+        return StoredRow(row, await producer.make_receipt(row.event.topic, stored))
+
+    async def _keep_stored_rows(self) -> None:
         rows = self._stored_rows.copy()
         if rows:
-            await self._sql.run(DELETE, *_split_ids(rows))
+            await self._repairs.keep(rows)
             del self._stored_rows[: len(rows)]
 
     async def _mark_failures(self, keys: Iterable[BusyKey]) -> None:
@@ -200,15 +220,10 @@ class Dispatcher:
             if key.error is not None:
                 rows_by_problem[describe_error(key.error)].append(key.rows[0])
         for problem, rows in rows_by_problem.items():
-            await self._sql.run(FAIL, problem, RETRY_MS, *_split_ids(rows))
+            await self._sql.run(FAIL, problem, RETRY_MS, *select_rows(rows))
 
 
 async def _wait_for(keys: Iterable[BusyKey], wait_s: float | None) -> None:
     tasks = [key.task for key in keys]
     if tasks:
         await asyncio.wait(tasks, timeout=wait_s)
-
-
-def _split_ids(rows: list[Row]) -> tuple[list[int], list[str]]:
-    """Return the two arguments of `SELECTED_ROWS`: a list of the rows' ids, and one of their event ids."""
-    return [row.id for row in rows], [row.event.event_id for row in rows]

@@ -4,9 +4,9 @@ import contextlib
 import hashlib
 import json
 import secrets
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from redbroker.app.calls.after_set import add_after_set_header
 from redbroker.app.sending.forwarded_ids import HEADER
@@ -33,6 +33,7 @@ from redbroker.features.jobs.rules.records import (
     UNIQUE_UNTIL_HEADER,
 )
 from redbroker.features.jobs.storage.option_rules import check_not_template
+from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.outbox.delayed_rows import build_delay_details, parse_due_ms
 from redbroker.features.outbox.job_rows import (
     build_origin,
@@ -47,8 +48,12 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.typed_topic import TypedTopic
     from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
-    from redbroker.client.types import EncodedHeaders
+    from redbroker.client.types import EncodedHeaders, Sent
     from redbroker.features.jobs.rules.records import Priority, UniqueUntil
+    from redbroker.features.jobs.storage.results import StoredJob
+
+    Store = Callable[..., Awaitable[Sent]]
+    """`Sender.store`, or `RelayProducer.store`."""
 
 REGISTRY_S = 1.0
 """How long an attempt to send an event waits for a schema registry."""
@@ -82,6 +87,14 @@ class Event(NamedTuple):
     def ordinary_hash(self) -> int:
         """The `key_hash` that the ordinary rows with its topic and key have."""
         return ~self.key_hash if self.due_ms else self.key_hash
+
+
+class Stored(NamedTuple):
+    """Where Redis has a row. A job that was appended counts as a record, and any other one has no `position`."""
+
+    kind: Literal["record", "delayed event", "job"]
+    partition: int
+    position: int = -1
 
 
 class DraftJob(NamedTuple):
@@ -263,8 +276,10 @@ def _build_row(draft: Draft, event_id: str, outbox_id: str, headers: Any, detail
     return Event(event_id=event_id, topic=topic, key_hash=key_hash, key=key, value=value, details=json.dumps(details))
 
 
-async def send_event(declared: Declarations, event: Event) -> None:
-    """Send a row of the outbox, and return when it is stored. Its key and value get their schema ids now.
+async def send_event(declared: Declarations, event: Event, store: Store, *, is_resent: bool = False) -> Stored | None:
+    """Send a row of the outbox, and return where it is stored. Its key and value get their schema ids now.
+
+    The result is None for a job that needs no sending. `is_resent` says that Redis has lost the row.
 
     The row has all that a record needs, so this process need not declare its topic. Raises LookupError if it needs a
     declaration that it lacks: to create the topic, to register a schema, or for a job with options.
@@ -289,13 +304,16 @@ async def send_event(declared: Declarations, event: Event) -> None:
     job = details.get("job")
     with _mark_as_relayed(declared.sender, dict(headers).get(HEADER) or b""):
         if event.due_ms:
-            await declared.sender.store(event.topic, value, key, headers, start=StartTime(due_ms=event.due_ms))
-        elif job is not None and job["queue"] in declared.queues:
-            await _send_job(declared, event, job, key=key, value=value, headers=headers)
-        elif job is not None and (job["due_ms"] or get_unique_key(job) or job["keep_ms"]):
+            sent = await store(event.topic, value, key, headers, start=StartTime(due_ms=event.due_ms))
+            return Stored("delayed event", sent.partition, sent.offset)
+        if job is not None and job["queue"] in declared.queues:
+            return await _send_job(
+                declared, event, job, store, key=key, value=value, headers=headers, is_resent=is_resent
+            )
+        if job is not None and (job["due_ms"] or get_unique_key(job) or job["keep_ms"]):
             raise LookupError(f"{NOT_DECLARED} the queue {job['queue']}. Fix: import it there")
-        else:
-            await declared.sender.store(event.topic, value, key, headers)
+        sent = await store(event.topic, value, key, headers)
+        return Stored("record", sent.partition, sent.offset)
 
 
 @contextlib.contextmanager
@@ -314,8 +332,16 @@ def _mark_as_relayed(sender: Sender, outbox_id: bytes) -> Iterator[None]:
 
 
 async def _send_job(
-    declared: Declarations, event: Event, job: dict[str, Any], *, key: bytes | None, value: bytes | None, headers: Any
-) -> None:
+    declared: Declarations,
+    event: Event,
+    job: dict[str, Any],
+    store: Store,
+    *,
+    key: bytes | None,
+    value: bytes | None,
+    headers: Any,
+    is_resent: bool,
+) -> Stored | None:
     """Send a row that is a job. `job` has its options, as `draft_job` has stored them.
 
     A delayed or unique job goes to the queue's waiting jobs, and any other one to its topic. One whose result is kept
@@ -329,10 +355,10 @@ async def _send_job(
     if (origin or job["due_ms"] or get_unique_key(job)) and queue._waiting_jobs.store.has_only_kafka_apis:
         raise build_unsupported_error(queue.name, "delay=, at=, unique= or result=")
     state = await load_job_state(sender, job_id, job)
-    if state is not None and not needs_sending(state):
+    if state is not None and not needs_sending(state, is_resent=is_resent):
         if origin is not None and state.attempt and not state.sent:  # a relay has died before it could register it
             await queue._waiting_jobs.register(job_id, origin, location=None)
-        return
+        return _find_stored_job(sender, event.topic, state)
     if job["due_ms"] or get_unique_key(job):
         record = await sender.encode_bytes(event.topic, value, key, headers)
         location = await queue._waiting_jobs.add(
@@ -340,9 +366,19 @@ async def _send_job(
         )
         if location.id != job_id:
             await store_duplicate(sender, event.topic, job_id, job, first_id=location.id)
-        return
+        return Stored("job", location.partition)
     partition = queue._choose_partition(event.topic, event.key)
-    sent = await sender.store(event.topic, value, key, headers, partition)
+    sent = await store(event.topic, value, key, headers, partition)
     if origin is not None:
         topic = await sender.ensure_topic(event.topic)
         await queue._waiting_jobs.register(job_id, origin, RecordLocation(topic, sent.partition, job_id, sent.offset))
+    return Stored("record", sent.partition, sent.offset)
+
+
+def _find_stored_job(sender: Sender, topic_name: str, state: StoredJob) -> Stored | None:
+    """Return where an earlier attempt has stored a job that has not ended. Return None if its state does not say."""
+    origin = Origin.from_state(state)
+    topic = sender.engine.topics.get(topic_name)
+    if state.value is not None or topic is None or origin.topic_id != str(topic.id):
+        return None
+    return Stored("job", origin.partition)

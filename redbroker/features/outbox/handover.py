@@ -13,16 +13,19 @@ from redbroker.features.outbox.reader import NOTHING_SKIPPED, READ, ROWS_MAX, Ro
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
+    from redbroker.features.outbox.repairs import Repairs
 
 TAKEN = "The process that sends lacks a declaration for this row, so another one tries it"
 # The condition is repeated, so that of two processes that run this at once, only one gets a row.
 TAKE = f"""UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE error LIKE ? AND id IN (
     SELECT id FROM redbroker_outbox WHERE retry_ms > 0 AND error LIKE ? AND topic IN ? ORDER BY id LIMIT {ROWS_MAX}
-) RETURNING key_hash"""
+) RETURNING key_hash, topic"""
 ROWS_OF_KEYS = READ.format(which="key_hash IN ?", order="id")
 
 
-async def send_undeclared_rows(declared: Declarations, sql: VisibleRows, dispatcher: Dispatcher) -> bool:
+async def send_undeclared_rows(
+    declared: Declarations, sql: VisibleRows, dispatcher: Dispatcher, repairs: Repairs
+) -> bool:
     """Send such rows of the topics that this process declares, with later ones of their keys. Return whether any were.
 
     If this process dies meanwhile, the sending relay tries the rows again after `RETRY_MS`, and marks them again.
@@ -33,8 +36,9 @@ async def send_undeclared_rows(declared: Declarations, sql: VisibleRows, dispatc
     if not taken:
         return False
     sent_before_count = dispatcher.sent_count
-    key_hashes = [key_hash for (key_hash,) in taken]
-    rows = await read_rows(sql, ROWS_OF_KEYS, NOTHING_SKIPPED, key_hashes)
+    key_hashes = [key_hash for key_hash, _ in taken]
+    await repairs.check(topic for _, topic in taken)
+    rows = await repairs.read_open(read_rows(sql, ROWS_OF_KEYS, NOTHING_SKIPPED, key_hashes))
     await dispatcher.send(_keep_taken_keys(rows, set(key_hashes)), wait_s=None)
     await dispatcher.release_done_keys()
     return dispatcher.sent_count > sent_before_count

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.features.jobs.app.duplicates import encode_duplicate
 from redbroker.features.jobs.app.stores import get_queue_store, get_store_timeout_s
+from redbroker.features.jobs.rules.records import NO_OFFSET
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.features.jobs.storage.store import ResultDroppedError
@@ -55,13 +56,20 @@ async def load_job_state(sender: Sender, job_id: str, job: dict[str, Any]) -> St
         return None
 
 
-def needs_sending(state: StoredJob) -> bool:
+def needs_sending(state: StoredJob, *, is_resent: bool = False) -> bool:
     """Return whether a row must be sent although Redis has this state for its id.
 
     It must not if the job has ended, or was a duplicate: both have a result. Nor if a relay has stored the job's
     position, which it does when the job is safe. Any other state does not prove that the job is stored.
+
+    The state is in another slot than the job, so it can outlast it. The position thus counts neither for a row that
+    `is_resent`, nor for a job that has waited beside the log and not begun: storing that again changes nothing.
     """
-    return state.value is None and not Origin.from_state(state).topic
+    if state.value is not None:
+        return False
+    origin = Origin.from_state(state)
+    is_repeatable = origin.offset == NO_OFFSET and not state.attempt
+    return is_resent or is_repeatable or not origin.topic
 
 
 async def store_duplicate(sender: Sender, topic: str, job_id: str, job: dict[str, Any], first_id: str) -> None:

@@ -54,9 +54,7 @@ class Outbox:
     `app.outbox(…)` returns it. A relay in the running app sends the stored rows. See docs/guides/outbox.md.
     """
 
-    def __init__(
-        self, declared: Declarations, database: Any, poll: Duration | None, lock: Duration, *, strict: bool
-    ) -> None:
+    def __init__(self, declared: Declarations, database: Any, poll: Duration | None, lock: Duration) -> None:
         declared.check_not_running("an outbox", "declare it")
         if declared.relay is not None:
             raise ValueError("The app has an outbox already. Fix: declare it once, and import it.")
@@ -75,7 +73,7 @@ class Outbox:
 
         def create_relay() -> Relay:
             self._database.schema.use_current_context()
-            return Relay(declared, self._database, poll_ms, lock_ms, self._usage, strict=strict)
+            return Relay(declared, self._database, poll_ms, lock_ms, self._usage)
 
         declared.relay = create_relay
         add_database(declared, self._database)

@@ -10,12 +10,12 @@ import math
 import time
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from redbroker.base.troubles import Line, TroubleKey
+from redbroker.base.late_module import LateModule
+from redbroker.base.troubles import LASTING_S, NEW_CLUSTER, Line, TroubleKey
 from redbroker.base.troubles import Owner as TroubleOwner
 from redbroker.client.config import warn_once
 from redbroker.engine import Engine
 from redbroker.engine.interface import require_redis
-from redbroker.engine.keys import MetaKeys
 from redbroker.features.outbox.clusters import Cluster, TableState, decide, has_address, has_test_storage
 from redbroker.features.outbox.embedded_origins import load_embedded_storage_ids
 from redbroker.features.outbox.origins import (
@@ -29,10 +29,16 @@ from redbroker.features.outbox.origins import (
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
+    from redbroker.client.remote import witnesses as remote_witnesses
     from redbroker.client.remote.engine import RemoteEngine
     from redbroker.engine.interface import ClientEngine
+    from redbroker.engine.log import witnesses as redis_witnesses
+    from redbroker.engine.log.witnesses import Witnesses
     from redbroker.features.outbox.database import Statements
     from redbroker.features.outbox.events import Event
+else:
+    redis_witnesses = LateModule("redbroker.engine.log.witnesses")
+    remote_witnesses = LateModule("redbroker.client.remote.witnesses")
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +46,7 @@ CONFIRM_S = 5.0
 """How long a relay relies on what it has read about the cluster of its table."""
 LOG_S = 30.0
 REFUSAL = TroubleKey(TroubleOwner(is_outbox=True), "other storage")
+NEW_CLUSTER_REFUSAL = TroubleKey(TroubleOwner(is_outbox=True), NEW_CLUSTER)
 
 READ_OWNER = "SELECT owner FROM redbroker_relay WHERE id = 'cluster'"
 HAS_FOREIGN_ROWS = "EXISTS (SELECT 1 FROM redbroker_outbox WHERE NOT ({own_rows}))"
@@ -57,9 +64,9 @@ MOVE_FIX = (
     "Fix: check REDBROKER_STORAGE_URL and the key prefix. If they are right, as after Redis has lost its data, run"
     " `redbroker outbox move MODULE:APP`."
 )
-FOLLOWS_REDIS = (
-    "The outbox belonged to {earlier}, and now sends its events to {cluster}. Redis has lost all its data, or its"
-    " address leads to another server. To keep the events in the table in this case, use app.outbox(…, strict=True)."
+NEW_CLUSTER_FIX = (
+    "Fix: if Redis has lost all its data, restore its backup, and the outbox continues by itself. Without a backup, run"
+    " `redbroker outbox move MODULE:APP`, which shows what it would send again."
 )
 FOREIGN_ROWS_IN_TEST = (
     "The outbox has events that were not added by this test. They stay in the table, and only the test's events are"
@@ -76,34 +83,38 @@ SENDS_ROWS_OF_TEST = (
 
 
 class Owner(NamedTuple):
-    """The cluster of a table."""
+    """The cluster of a table. With `resends`, it also gets the kept events that were sent to other clusters."""
 
     cluster: Cluster
+    resends: bool = False
 
     def to_json(self) -> str:
         """Return the content of the column `owner`."""
-        return json.dumps(self.cluster._asdict())
+        return json.dumps(self.cluster._asdict() | ({"resends": True} if self.resends else {}))
 
     @classmethod
     def from_json(cls, stored: str) -> Owner:
         """Parse the column `owner`. Fields that a later version has added are ignored."""
         fields = json.loads(stored)
         cluster = Cluster(*(fields[name] for name in Cluster._fields))
-        return cls(cluster)
+        return cls(cluster, resends=fields.get("resends", False))
 
 
 class Ownership:
     """Finds out for one relay which rows of its table it may send.
 
-    rows      reads the table. In a test, it hides the rows of others, so they are neither sent nor counted
-    refusal   why the relay may send nothing, or None
+    rows         reads the table. In a test, it hides the rows of others, so they are neither sent nor counted
+    refusal      why the relay may send nothing, or None
+    cluster_id   that of its Redis if it may send all rows, and otherwise None
+    resends      that of the table's `Owner`
     """
 
-    def __init__(self, sender: Sender, sql: Statements, *, strict: bool) -> None:
+    def __init__(self, sender: Sender, sql: Statements) -> None:
         self.refusal: str | None = None
+        self.cluster_id: str | None = None
+        self.resends = False
         self._sender = sender
         self._sql = sql
-        self._strict = strict
         self._test_rows = _match_test_rows(sender)
         self.rows = VisibleRows(sql, self._test_rows)
         self._allowed_storage_ids: set[str] | None = None  # None: it may send all rows
@@ -130,7 +141,13 @@ class Ownership:
         table_cluster = None if stored is None else Owner.from_json(stored).cluster
         table = TableState(table_cluster, *map(bool, facts))
         settings = self._sender.engine.settings
-        access = decide(table, cluster, has_address=has_address(settings), owned_id=self._owned_id, strict=self._strict)
+        access = decide(
+            table,
+            cluster,
+            has_address=has_address(settings),
+            owned_id=self._owned_id,
+            is_disposable=settings.storage_disposable,
+        )
         if access == "own":
             self._stored_owner = stored
         elif access == "claim":
@@ -144,15 +161,17 @@ class Ownership:
             )
         is_owner = self._stored_owner is not None
         if self._stored_owner is not None:
-            self._owned_id = Owner.from_json(self._stored_owner).cluster.id
-            if table_cluster is not None and table_cluster.id != cluster.id:
-                warn_once(FOLLOWS_REDIS.format(earlier=table_cluster, cluster=cluster))
+            owner = Owner.from_json(self._stored_owner)
+            self._owned_id = owner.cluster.id
+            self.resends = owner.resends and owner.cluster.id == cluster.id
+        self.cluster_id = cluster.id if is_owner else None
         self._allowed_storage_ids = None if is_owner else own_storage_ids
         self.refusal = None
         if access == "refuse":
             self._refuse(table.cluster, cluster)
         else:
             self._sender.troubles.end(REFUSAL)
+            self._sender.troubles.end(NEW_CLUSTER_REFUSAL)
         return is_owner or access == "borrow"
 
     def check_event(self, event: Event) -> None:
@@ -210,15 +229,27 @@ class Ownership:
 
     def _refuse(self, table_cluster: Cluster | None, cluster: Cluster) -> None:
         """Set `refusal`, and log it every `LOG_S`."""
+        settings = self._sender.engine.settings
+        is_emptied = False
         if table_cluster is not None and table_cluster.id != cluster.id:
             reason = f"its table belongs to {table_cluster}, but this process uses {cluster}"
-        elif has_address(self._sender.engine.settings):
+            is_emptied = table_cluster.address == cluster.address and not settings.storage_disposable
+        elif has_address(settings):
             reason = f"rows wait that may be meant for another storage than {cluster}"
         else:
             reason = "this process has no storage address, and rows wait that may be meant for another storage"
-        self.refusal = f"The outbox sends nothing: {reason}. {MOVE_FIX}"
-        line = Line(log, logging.ERROR, "%s", self.refusal)
-        self._sender.troubles.note(REFUSAL, "stopped", line, reason=reason, remedy=MOVE_FIX, count=0, remind_s=LOG_S)
+        remedy = NEW_CLUSTER_FIX if is_emptied else MOVE_FIX
+        self.refusal = f"The outbox sends nothing: {reason}. {remedy}"
+        self._sender.troubles.note(
+            NEW_CLUSTER_REFUSAL if is_emptied else REFUSAL,
+            "stopped",
+            Line(log, logging.ERROR, "%s", self.refusal),
+            reason=reason,
+            remedy=remedy,
+            count=0,
+            remind_s=LOG_S,
+            waited_s=LASTING_S if is_emptied else 0,  # only a person can end it, so it is listed at once
+        )
 
 
 def _match_test_rows(sender: Sender) -> str | None:
@@ -242,13 +273,12 @@ async def load_cluster(engine: ClientEngine) -> Cluster:
 
     `engine.cluster_id` is not enough, because it stays when Redis loses its data.
     """
-    settings = engine.settings
-    if not isinstance(engine, Engine):
-        cluster_id = cast("RemoteEngine", engine).brokers.cluster_id
-    elif settings.cluster_id:
-        cluster_id = settings.cluster_id
-    else:
-        key = MetaKeys(settings.key_prefix).cluster
-        stored_id = await engine.storage.call(key, "GET", key) or b""
-        cluster_id = stored_id.decode()
-    return Cluster.from_address(cluster_id, settings.storage_url, settings.key_prefix)
+    cluster_id = await create_witnesses(engine).load_cluster_id()
+    return Cluster.from_address(cluster_id, engine.settings.storage_url, engine.settings.key_prefix)
+
+
+def create_witnesses(engine: ClientEngine) -> Witnesses:
+    """Return the witnesses of the cluster that an engine reaches."""
+    if isinstance(engine, Engine):
+        return redis_witnesses.RedisWitnesses(engine)
+    return remote_witnesses.RemoteWitnesses(cast("RemoteEngine", engine).brokers)

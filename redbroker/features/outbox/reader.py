@@ -44,6 +44,11 @@ class Row(NamedTuple):
     event: Event
     size: int
 
+    @property
+    def is_resent(self) -> bool:
+        """Whether the row was put back, because Redis has lost it: see `sent_rows.py`."""
+        return self.id < 0
+
 
 class Skipped(NamedTuple):
     """The topics and the keys whose rows a read leaves out."""

@@ -1,4 +1,4 @@
-"""The relay: reads the oldest rows of the outbox, sends them, and deletes those that are stored.
+"""The relay: reads the oldest rows of the outbox, sends them, and moves those that are stored to redbroker_sent.
 
 This file runs its steps. Their rules are in these files:
 
@@ -6,6 +6,7 @@ ownership.py         which rows the relay may send
 lock.py              which of the relays sends
 reader.py            which rows are next
 dispatcher.py        the order of each key, and the limits of memory
+repairs.py           what Redis has lost, and to which topics the relay may send
 timing/              when the relay reads again
 handover.py          rows that only another process can send
 relay_statements.py  how it gets a connection
@@ -35,6 +36,7 @@ from redbroker.features.outbox.ownership import Ownership
 from redbroker.features.outbox.pace import Pace
 from redbroker.features.outbox.reader import DUE, RowReader, read_rows
 from redbroker.features.outbox.relay_statements import RelayStatements
+from redbroker.features.outbox.repairs import Repairs
 from redbroker.features.outbox.wakeups import Wakeups, can_notify
 
 if TYPE_CHECKING:
@@ -102,8 +104,6 @@ class Relay(Runner):
         poll_ms: int | Literal["auto"] | None,
         lock_ms: int,
         usage: OutboxUsage,
-        *,
-        strict: bool,
     ) -> None:
         super().__init__()
         self._declared = declared
@@ -118,7 +118,7 @@ class Relay(Runner):
         self._database = database
         self._pace = Pace(self._poll_s)
         self._may_sleep = not isinstance(poll_ms, int)
-        self._ownership = Ownership(declared.sender, self._sql, strict=strict)
+        self._ownership = Ownership(declared.sender, self._sql)
         self._lock = RelayLock(declared.sender, self._sql, self._ownership, lock_ms)
         self._waits_for_lock = False
         self._retried_s = -math.inf
@@ -126,11 +126,24 @@ class Relay(Runner):
         self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
         self._reader = RowReader(self._ownership.rows)
         self._wakeups = Wakeups(database, self._sql, lambda: self._may_send, is_requested=poll_ms is None)
+        self._repairs = Repairs(
+            declared.sender, self._sql, database, self._ownership, self._list_busy_topics, on_open=self._read_again
+        )
         self._dispatcher = Dispatcher(
-            declared, self._sql, self._ownership, may_send=lambda: self._may_send, on_key_done=self._wakeups.wake
+            declared,
+            self._sql,
+            self._ownership,
+            self._repairs,
+            may_send=lambda: self._may_send,
+            on_key_done=self._wakeups.wake,
         )
         self._standby_dispatcher = Dispatcher(
-            declared, self._sql, self._ownership, may_send=lambda: self._is_on_standby, on_key_done=lambda: None
+            declared,
+            self._sql,
+            self._ownership,
+            self._repairs,
+            may_send=lambda: self._is_on_standby,
+            on_key_done=lambda: None,
         )
         self._backlog = Backlog()
         self._sent_before_count = 0  # when the backlog was counted
@@ -188,6 +201,14 @@ class Relay(Runner):
         """Whether this process could send, but another one holds the lock."""
         return self._lock.is_held_by_other and not self.is_stopping
 
+    def _list_busy_topics(self) -> set[str]:
+        return self._dispatcher.list_busy_topics() | self._standby_dispatcher.list_busy_topics()
+
+    def _read_again(self) -> None:
+        """Read the rows of a topic that has waited for its check."""
+        self._reader.expect_old_rows()
+        self._wakeups.wake()
+
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         """Start the tasks that hold the lock, send rows, and count the backlog. `app.test()` needs none."""
         if self._under_test:
@@ -197,6 +218,7 @@ class Relay(Runner):
             self._send_until_stopped(),
             self._repeat(self._count_backlog),
             self._repeat(self._send_undeclared_rows),
+            self._repeat(self._watch_for_losses, woken=self._repairs.is_due),
         ]
         if self._may_sleep:
             loops.append(self._repeat(self._wakeups.listen))
@@ -205,20 +227,26 @@ class Relay(Runner):
     async def _drain(self) -> None:
         """Let the running steps finish within `DRAIN_S`, release the lock, and close the connection."""
         self._stopped.set()
+        self._repairs.is_due.set()
         self._wakeups.stop()
         await self._steps.wait(DRAIN_S)
         await self._supervisor.stop()
         await self._dispatcher.cancel()
         await self._standby_dispatcher.cancel()
+        await self._repairs.close()
         self._sender.troubles.end_all(lambda key: key.owner.is_outbox)
         self._usage.has_relay = False
         self._usage.has_added = False
         await self._lock.release()
         await self._sql.close()
 
-    async def _repeat(self, step: Callable[[], Awaitable[float]]) -> None:
-        """Call a step until the app stops. The step returns the seconds until its next call. Its errors are logged."""
+    async def _repeat(self, step: Callable[[], Awaitable[float]], woken: asyncio.Event | None = None) -> None:
+        """Call a step until the app stops. The step returns the seconds until its next call. Its errors are logged.
+
+        Setting `woken` ends the wait after a step that has succeeded.
+        """
         while not self.is_stopping:
+            event = woken or self._stopped
             try:
                 delay_s = await step()
                 earlier_problem = self._problems.pop(step, None)
@@ -227,19 +255,28 @@ class Relay(Runner):
                     self._sender.troubles.end(NO_DATABASE, line)
             except Exception as error:
                 delay_s = LOOK_S
+                event = self._stopped
                 self._problems[step] = describe_error(error)
                 self._note_database_error(self._problems[step])
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
-                    await self._stopped.wait()
+                    await event.wait()
 
     async def _take_lock(self) -> float:
         """Take or renew the lock. Return the seconds until the next attempt."""
+        was_held = self._lock.is_held
         delay_s = await self._lock.take()
+        if self._lock.is_held and not was_held:
+            self._repairs.take_over()
         if self._waits_for_lock and self._may_send:
             self._wakeups.stay_awake()  # the relay that has sent until now may have been busy
             self._wakeups.wake()
         return delay_s
+
+    async def _watch_for_losses(self) -> float:
+        """Let the relay that sends repair what Redis has lost. Return the seconds until the next call."""
+        self._repairs.is_due.clear()
+        return await self._repairs.watch() if self._may_send else LOOK_S
 
     async def _count_backlog(self) -> float:
         """Count the rows that are not sent. Return the seconds until the next count.
@@ -250,6 +287,8 @@ class Relay(Runner):
         self._sent_before_count = self._dispatcher.sent_count
         self._update_troubles()
         self._reader.expect_rows()
+        if self._backlog.failed:
+            self._repairs.expect_rows()  # a relay on standby may send these
         if self._backlog.waiting and self._may_sleep:
             self._wakeups.wake()
         interval_s = LOOK_S if self._may_send else 2 * LOOK_S  # on standby, it tries the lock more often
@@ -261,6 +300,7 @@ class Relay(Runner):
         await self._dispatcher.wait(LAST_SENDS_S)
         with contextlib.suppress(Exception):  # the next relay sends these rows again
             await self._release_done_keys()
+            await self._repairs.store_clock()
 
     async def _poll(self) -> float:
         """Send the rows that are ready. If there are none, wait until there may be some."""
@@ -309,7 +349,7 @@ class Relay(Runner):
             return
         if not (self._may_send and self._dispatcher.make_room()):
             return
-        rows = await read_rows(self._ownership.rows, DUE, self._dispatcher.list_skipped())
+        rows = await self._repairs.read_open(read_rows(self._ownership.rows, DUE, self._dispatcher.list_skipped()))
         if rows:
             self._wakeups.note_retry()
             await self._dispatcher.send(rows, ROUND_S)
@@ -328,7 +368,8 @@ class Relay(Runner):
             return False
         began_s = time.monotonic()
         is_idle = waiting_count <= 0 and not (self._backlog.failed or self._dispatcher.is_busy or self._pace.is_high)
-        rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count, is_idle=is_idle)
+        read = self._reader.read_new(self._dispatcher.list_skipped(), waiting_count, is_idle=is_idle)
+        rows = await self._repairs.read_open(read)
         if rows:
             self._pace.note_read(began_s, len(rows))
             self._wakeups.note_new_rows()
@@ -339,7 +380,9 @@ class Relay(Runner):
         """On standby, send the rows for which the sending relay lacks a declaration. Return the seconds to wait."""
         if not (self._backlog.failed and self._is_on_standby):
             return LOOK_S
-        has_sent = await send_undeclared_rows(self._declared, self._ownership.rows, self._standby_dispatcher)
+        has_sent = await send_undeclared_rows(
+            self._declared, self._ownership.rows, self._standby_dispatcher, self._repairs
+        )
         return 0 if has_sent else LOOK_S
 
     async def _release_done_keys(self) -> None:
@@ -349,6 +392,8 @@ class Relay(Runner):
                 self._wakeups.stay_awake()  # no notification announces its next rows
             else:
                 self._wakeups.note_retry()
+            if self._repairs.is_closed(key.topic):
+                self._repairs.is_due.set()  # its check has waited for this key
             if key.is_slow:
                 self._reader.expect_old_rows()
             if isinstance(key.error, KafkaError) and key.error.code is ErrorCode.REQUEST_TIMED_OUT:

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from redbroker import RedBroker
 from redbroker.client.config import warn_once
+from redbroker.client.connection import Connection
 from redbroker.engine.keys import MetaKeys
 from redbroker.features.outbox import lock, origins, ownership, relay
 from redbroker.features.outbox.clusters import Cluster, TableState, decide
@@ -30,14 +31,12 @@ OTHER_CLUSTER = json.dumps({"id": "other", "storage": "redis://127.0.0.1:2", "pr
 class Process:
     """An app with an outbox, which collects the events that arrive in its cluster."""
 
-    def __init__(
-        self, engine: sa.Engine, storage: str | None, topic: str = "orders", *, strict: bool = False, **settings: Any
-    ) -> None:
+    def __init__(self, engine: sa.Engine, storage: str | None, topic: str = "orders", **settings: Any) -> None:
         self.app = RedBroker(storage, **settings)
         self.engine = engine
         self.arrived = set[str]()
         self.orders = self.app.topic(topic, value=str, partitions=1)
-        self.outbox = self.app.outbox(engine, lock="1s", strict=strict)
+        self.outbox = self.app.outbox(engine, lock="1s")
 
         @self.orders.subscribe(group="g", auto_offset_reset="earliest")
         async def collect(value: str) -> None:
@@ -162,8 +161,8 @@ async def test_a_refusal_names_both_clusters_but_no_password(
     assert "canary" not in refusal + str(column(engine, "SELECT owner FROM redbroker_relay"))
 
 
-async def test_a_running_relay_continues_after_redis_has_lost_its_data(
-    valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+async def test_a_running_relay_continues_after_a_disposable_redis_has_lost_its_data(
+    valkey: Server, engine: sa.Engine
 ) -> None:
     app = RedBroker(valkey.url)
     orders = app.topic("orders", value=str, partitions=1)
@@ -171,17 +170,16 @@ async def test_a_running_relay_continues_after_redis_has_lost_its_data(
     async with app:
         await until(lambda: app.health()["outbox"]["state"] == "sending")
         valkey.flush()
-        await until(lambda: "now sends its events to an empty Redis" in caplog.text)
         with engine.begin() as db:
             outbox.add(db, orders, "a")
         await until(lambda: not count_rows(engine))
         started_later = Process(engine, valkey.url)
         async with started_later.app:
-            await until(lambda: started_later.arrived == {"a"} and "now sends its events to cluster" in caplog.text)
+            await until(lambda: started_later.arrived == {"a"})
             await until(lambda: started_later["state"] == "standby")
 
 
-async def test_waiting_events_are_sent_after_redis_has_lost_its_data(
+async def test_waiting_events_are_sent_after_a_disposable_redis_has_lost_its_data(
     valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     service = Process(engine, valkey.url)
@@ -191,18 +189,21 @@ async def test_waiting_events_are_sent_after_redis_has_lost_its_data(
     restarted = Process(engine, valkey.url)
     await restarted.serve("c")
     assert restarted.arrived == {"b", "c"}
-    assert "Redis has lost all its data, or its address" in caplog.text
+    assert "outbox move" not in caplog.text
 
 
-async def test_with_strict_a_redis_that_has_lost_its_data_is_another_cluster(valkey: Server, engine: sa.Engine) -> None:
-    service = Process(engine, valkey.url, strict=True)
+async def test_a_redis_that_has_lost_its_data_is_another_cluster(
+    valkey: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Connection, "_refuse_lossy_storage", lambda _: asyncio.sleep(0))
+    service = Process(engine, valkey.url, storage_disposable=False)
     async with service.app:
         await until(lambda: service["state"] == "sending")
         valkey.flush()
         await until(lambda: service["state"] == "refused")
         service.add("a")
         assert "an empty Redis" in service["error"]
-    assert "redbroker outbox move" in await Process(engine, valkey.url, strict=True).be_refused()
+    assert "redbroker outbox move" in await Process(engine, valkey.url, storage_disposable=False).be_refused()
     assert count_rows(engine) == 1
 
 
@@ -426,7 +427,7 @@ async def test_a_row_that_a_test_has_left_does_not_stop_a_service_without_an_add
 def test_a_redis_without_data_claims_no_table() -> None:
     table = TableState(None, is_locked=False, has_foreign_rows=False)
     cluster = Cluster("", "redis://localhost", "rb", "laptop")
-    assert decide(table, cluster, has_address=True, owned_id=None, strict=False) == "borrow"
+    assert decide(table, cluster, has_address=True, owned_id=None, is_disposable=True) == "borrow"
 
 
 @pytest.mark.parametrize(
@@ -442,15 +443,15 @@ def test_another_cluster_uses_only_a_table_that_is_unused(
 ) -> None:
     table = TableState(Cluster("old", *old), is_locked=False, has_foreign_rows=False)
     cluster = Cluster("new", *new)
-    assert decide(table, cluster, has_address=True, owned_id=None, strict=False) == access
-    assert decide(table, cluster, has_address=True, owned_id="new", strict=False) == "refuse"
-    assert decide(table, cluster, has_address=False, owned_id=None, strict=False) != "borrow"
+    assert decide(table, cluster, has_address=True, owned_id=None, is_disposable=True) == access
+    assert decide(table, cluster, has_address=True, owned_id="new", is_disposable=True) == "refuse"
+    assert decide(table, cluster, has_address=False, owned_id=None, is_disposable=True) != "borrow"
     for used_table in (table._replace(is_locked=True), table._replace(has_foreign_rows=True)):
-        assert decide(used_table, cluster, has_address=True, owned_id=None, strict=False) == "refuse"
+        assert decide(used_table, cluster, has_address=True, owned_id=None, is_disposable=True) == "refuse"
 
 
 @pytest.mark.parametrize(
-    ("is_locked", "owned_id", "strict", "access"),
+    ("is_locked", "owned_id", "is_kept", "access"),
     [
         (False, None, False, "replace"),
         (False, "old", False, "replace"),
@@ -460,11 +461,11 @@ def test_another_cluster_uses_only_a_table_that_is_unused(
     ],
 )
 def test_a_new_cluster_at_the_same_address_gets_a_table_that_is_neither_locked_nor_moved(
-    is_locked: bool, owned_id: str | None, strict: bool, access: str
+    is_locked: bool, owned_id: str | None, is_kept: bool, access: str
 ) -> None:
     table = TableState(Cluster("old", "redis://redis", "rb", ""), is_locked, has_foreign_rows=True)
     cluster = Cluster("new", "redis://redis", "rb", "")
-    assert decide(table, cluster, has_address=True, owned_id=owned_id, strict=strict) == access
+    assert decide(table, cluster, has_address=True, owned_id=owned_id, is_disposable=not is_kept) == access
 
 
 async def test_app_test_neither_claims_a_table_nor_takes_foreign_events(
@@ -545,7 +546,7 @@ async def test_a_table_follows_its_redis_when_the_lock_of_another_relay_has_expi
         assert service["state"] == "refused"
         await asyncio.sleep(2)
         assert service["state"] == "sending"
-    assert [record.levelname for record in caplog.records if "The outbox" in record.message] == ["ERROR", "WARNING"]
+    assert [record.levelname for record in caplog.records if "The outbox" in record.message] == ["ERROR"]
 
 
 @pytest.mark.virtual_time
@@ -557,7 +558,7 @@ async def test_its_own_lock_does_not_keep_a_relay_from_following_its_redis(
         valkey.command("SET", MetaKeys(app.connection.settings.key_prefix).cluster, "next")
         await asyncio.sleep(2)
     assert table.run("SELECT json_extract(owner, '$.id') FROM redbroker_relay") == [("next",)]
-    assert [record.levelname for record in caplog.records if "The outbox" in record.message] == ["WARNING"]
+    assert "The outbox" not in caplog.text
 
 
 @pytest.mark.virtual_time

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from redbroker.features.outbox import dispatcher, pace, reader
+from redbroker.features.outbox import pace, reader, sent_rows
 from tests.features.outbox.virtual_table import VirtualTable
 
 pytestmark = pytest.mark.virtual_time
@@ -29,7 +29,7 @@ async def test_rows_gather_only_at_a_high_rate_in_a_busy_process(
             assert number - len(table.begun) <= rate * late_s
             service.commit(table.engine, *(f"{key}:1" for key in range(number, number + 4)))
             await asyncio.sleep(4 / rate)
-        assert (table.statements.count(dispatcher.DELETE) <= 11) == (late_s > 0.1)
+        assert (table.statements.count(sent_rows.DELETE) <= 11) == (late_s > 0.1)
 
 
 async def test_one_large_transaction_does_not_delay_the_next_event(

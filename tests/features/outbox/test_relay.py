@@ -190,13 +190,15 @@ async def test_rows_wait_for_redis_and_for_the_database(engine: sa.Engine) -> No
             await until(lambda: shop["state"] == "unreachable" and "outbox_tables" in shop["error"])
             METADATA.create_all(engine)
             await until(lambda: shop["state"] == "sending")
+            shop.add("a0")  # now the relay has checked the topic
+            await until(lambda: shop.seen == ["a0"] and not column(engine, "SELECT id FROM redbroker_outbox"))
             server.stop()
             shop.add("a1", "a2")
             await until(lambda: (shop["waiting"], shop["failed"]) == (2, 1))
             others = "datname = current_database() AND pid <> pg_backend_pid()"
             column(engine, f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")
             server.cont()
-            await until(lambda: list(dict.fromkeys(shop.seen)) == ["a1", "a2"] and shop["waiting"] == 0)
+            await until(lambda: list(dict.fromkeys(shop.seen)) == ["a0", "a1", "a2"] and shop["waiting"] == 0)
 
 
 @pytest.mark.parametrize("driver", ["psycopg2"])

@@ -31,6 +31,7 @@ class VirtualTable:
         monkeypatch.setattr(
             Statements, "run", lambda _, sql, *arguments, only_if=None: self._run_for_app(sql, arguments)
         )
+        monkeypatch.setattr(Statements, "call", lambda _, function: self._call_for_app(function))
         watch = RelayWatch(monkeypatch)
         watch.before_send = self._begin_send
         self.stored = watch.stored
@@ -76,6 +77,10 @@ class VirtualTable:
             rows = execute_in_driver(SqlalchemyConnection(db), sql, arguments)
         self.read_count += len(rows)
         return rows
+
+    async def _call_for_app(self, function: Callable[[SqlalchemyConnection], object]) -> object:
+        with self.engine.connect() as db:
+            return function(SqlalchemyConnection(db))
 
     async def _begin_send(self, event: Event) -> None:
         value = (event.value or b"").decode()

@@ -56,7 +56,7 @@ class Faults:
         run_statement = Statements.run
 
         async def run(statements: Statements, sql: str, *arguments: Any, **options: Any) -> Any:
-            is_delete = sql.startswith("DELETE FROM redbroker_outbox")
+            is_delete = "DELETE FROM redbroker_outbox" in sql
             if is_delete:
                 self.reach("sent")
             rows = await run_statement(statements, sql, *arguments, **options)

@@ -13,11 +13,11 @@ from redbroker.admin.reports.problems.subjects import format_describe_command, g
 from redbroker.admin.reports.problems.waiting_work import OUTBOX_COMMAND
 from redbroker.admin.wording import format_duration, join_names
 from redbroker.base.command_lines import format_command
-from redbroker.base.troubles import EXPIRED, LONG_CALL, RESTORED, RETRIES, Owner
+from redbroker.base.troubles import EXPIRED, LONG_CALL, NEW_CLUSTER, OLDER_LOSS, RESENT, RESTORED, RETRIES, Owner
 from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports.problem_rows import Kind
+    from redbroker.admin.reports.problem_rows import Kind, Severity
     from redbroker.admin.reports.service_facts import ServiceFacts
     from redbroker.base.troubles import State, Trouble
     from redbroker.engine.reports.service_reports import SeenReport
@@ -34,6 +34,12 @@ HARMLESS_PREDICATES = {
     RESTORED: "has gone back with its database",
 }
 """By cause: what a correct program has, too. Each is a problem of its own, with the severity `info`."""
+LOSS_PROBLEMS: dict[str, tuple[Severity, str]] = {
+    NEW_CLUSTER: ("critical", "sends nothing, because Redis has a new cluster id"),
+    RESENT: ("info", "has repaired a loss of Redis"),
+    OLDER_LOSS: ("warning", "cannot repair all that Redis may have lost"),
+}
+"""By cause: the severity and the predicate of what an outbox finds after a loss. Each is a problem of its own."""
 EXPLAINING_KINDS: dict[State, tuple[Kind, ...]] = {
     "stopped": ("outage", "crash_loop", "outbox", "stuck"),
     "failing": ("outage", "crash_loop", "outbox", "waiting_keys", "failing"),
@@ -63,8 +69,8 @@ def add_troubles(facts: ServiceFacts, problems: list[Problem]) -> None:
     for seen in _drop_outbox_sends(sorted(_list_current(facts), key=lambda seen: seen.since_ms)):
         owner = seen.trouble.owner
         service = "" if owner.group else seen.service
-        harmless_cause = seen.trouble.cause if seen.trouble.cause in HARMLESS_PREDICATES else ""
-        troubles_by_subject[owner.group, service, owner.is_outbox, seen.trouble.state, harmless_cause].append(seen)
+        own_cause = seen.trouble.cause if seen.trouble.cause in (*HARMLESS_PREDICATES, *LOSS_PROBLEMS) else ""
+        troubles_by_subject[owner.group, service, owner.is_outbox, seen.trouble.state, own_cause].append(seen)
     known_problems = list(problems)
     for troubles in troubles_by_subject.values():
         unexplained = []
@@ -122,6 +128,8 @@ def _explains(problem: Problem, seen: SeenTrouble) -> bool:
     if problem["kind"] not in EXPLAINING_KINDS[seen.trouble.state] or problem["severity"] == "info":
         return False
     if seen.trouble.cause == EXPIRED:  # the program has planned these drops, so no problem causes them
+        return False
+    if seen.trouble.cause in LOSS_PROBLEMS:
         return False
     if not owner.group:  # the trouble is about what the service sends
         return problem["kind"] in SERVICE_KINDS and seen.service in problem["services"]
@@ -182,13 +190,16 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
     cause = first.trouble.cause
     is_harmless = cause in HARMLESS_PREDICATES
     detail = "outbox" if owner.is_outbox else subject
+    severity: Severity = "info" if is_harmless else "warning"
+    predicate = HARMLESS_PREDICATES.get(cause, PREDICATES[state])
+    severity, predicate = LOSS_PROBLEMS.get(cause, (severity, predicate))
     return build_problem(
         KINDS[state],
-        "info" if is_harmless else "warning",
+        severity,
         subject,
         name,
-        detail=cause if is_harmless else detail,
-        sentence=f"{title} {HARMLESS_PREDICATES.get(cause, PREDICATES[state])}",
+        detail=cause if is_harmless or cause in LOSS_PROBLEMS else detail,
+        sentence=f"{title} {predicate}",
         effect=" ".join(effects),
         remedy=_join_advice(_list_remedies(troubles)) or "Read its log.",
         fix=fix,

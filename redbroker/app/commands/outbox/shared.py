@@ -35,7 +35,7 @@ class Table:
             raise UsageError(
                 f"{target} has no outbox; fix: call app.outbox(…) in that module, or in one that it imports"
             )
-        self._database = outbox._database
+        self.database = outbox._database
 
     def run[T](self, action: Callable[[Statements], Awaitable[T]]) -> T:
         """Run statements in an event loop of their own, and close the connections. After an error, report it and exit.
@@ -52,13 +52,13 @@ class Table:
     async def _run_and_close[T](self, action: Callable[[Statements], Awaitable[T]]) -> T:
         from redbroker.features.outbox.database import Statements
 
-        sql = Statements(self._database)
+        sql = Statements(self.database)
         try:
             return await action(sql)
         finally:
             await sql.close()
-            if self._database.is_async:  # the connections of an async engine belong to this loop
-                await self._database.drop_pooled_connections()
+            if self.database.is_async:  # the connections of an async engine belong to this loop
+                await self.database.drop_pooled_connections()
 
 
 class Output:

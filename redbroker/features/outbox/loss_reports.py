@@ -1,0 +1,105 @@
+"""Says in the log and in the list of problems what a relay has repaired, and what it could not."""
+
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from redbroker.base.troubles import LASTING_S, OLDER_LOSS, RESENT, Line, Owner, TroubleKey
+from redbroker.base.units import format_count
+from redbroker.features.outbox.receipts import ALL, IN_LOG, Run
+from redbroker.features.outbox.sent_rows import Span
+
+if TYPE_CHECKING:
+    from redbroker.app.sending.sender import Sender
+
+log = logging.getLogger(__name__)
+
+LISTED_S = 3_600.0
+FAILED_CHECK_S = 60.0
+"""A relay that has lost its lock checks no more, so this trouble ends by itself."""
+NAMES_MAX = 5
+RESENT_KEY = TroubleKey(Owner(is_outbox=True), RESENT)
+OLDER_LOSS_KEY = TroubleKey(Owner(is_outbox=True), OLDER_LOSS)
+FAILED_CHECK_KEY = TroubleKey(Owner(is_outbox=True), "failed check")
+RESENT_REMEDY = "Nothing is left to do for these events. `redbroker doctor` shows how to prevent such losses."
+OLDER_LOSS_REASON = (
+    "Redis has gone back further than the hour for which sent events are kept, so older ones of {topics} may be lost"
+)
+OLDER_LOSS_REMEDY = "Compare your database with those of the readers of these topics, and add the missing events again."
+
+
+def may_have_lost_older(spans: Iterable[Span], first_by_run: Mapping[Run, int]) -> bool:
+    """Return whether a loss begins before the oldest kept event of a partition, or of a writer of delayed ones."""
+    oldest_spans: dict[tuple[str, int, int], Span] = {}
+    for span in sorted(spans, key=lambda span: (span.run.epoch, span.first)):
+        oldest_spans.setdefault((span.run.topic_id, span.run.partition, span.run.writer), span)
+    for span in oldest_spans.values():
+        first_possible = ALL if span.run.writer == IN_LOG else 1
+        if span.run in first_by_run and max(first_by_run[span.run], first_possible) < span.first:
+            return True
+    return False
+
+
+class LossReports:
+    """The troubles of one relay. One about a loss ends `LISTED_S` after its last loss."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._resent_counts = Counter[str]()  # by topic
+        self._older_topics: dict[str, None] = {}
+
+    def note_repair(self, topic: str, count: int) -> None:
+        """Report that so many events of a topic are in the outbox again."""
+        if not self._sender.troubles.measure_s(RESENT_KEY):
+            self._resent_counts.clear()
+        self._resent_counts[topic] += count
+        total = self._resent_counts.total()
+        topics = _join([f"{count:,} of {name}" for name, count in self._resent_counts.most_common()])
+        reason = f"Redis lacked {format_count(total, 'event')} ({topics}), so they are sent again with their ids"
+        message = "Redis lacks %s that the outbox has sent to %s. They are sent again, with their ids."
+        line = Line(log, logging.WARNING, message, format_count(count, "event"), topic)
+        self._note(RESENT_KEY, line, reason, RESENT_REMEDY, total)
+
+    def note_older_loss(self, topic: str) -> None:
+        """Report that a topic may have lost events that are not kept any more."""
+        if not self._sender.troubles.measure_s(OLDER_LOSS_KEY):
+            self._older_topics.clear()
+        self._older_topics[topic] = None
+        reason = OLDER_LOSS_REASON.format(topics=_join(list(self._older_topics)))
+        line = Line(log, logging.ERROR, "%s. Fix: %s", OLDER_LOSS_REASON.format(topics=topic), OLDER_LOSS_REMEDY)
+        self._note(OLDER_LOSS_KEY, line, reason, OLDER_LOSS_REMEDY, count=0)
+
+    def note_failed_check(self, error: Exception) -> None:
+        """Report that events wait for a check. It is only listed, because the outage itself is logged."""
+        self._sender.troubles.note(
+            FAILED_CHECK_KEY,
+            "stopped",
+            line=None,
+            reason=f"it cannot check what Redis has of its events: {error}",
+            remedy="It continues by itself when Redis responds.",
+            count=0,
+            ends_in_s=FAILED_CHECK_S,
+        )
+
+    def end_failed_check(self) -> None:
+        """Report that a check has succeeded."""
+        self._sender.troubles.end(FAILED_CHECK_KEY)
+
+    def _note(self, key: TroubleKey, line: Line, reason: str, remedy: str, count: int) -> None:
+        self._sender.troubles.note(
+            key,
+            "failing",
+            line,
+            reason=reason,
+            remedy=remedy,
+            count=count,
+            remind_s=0,
+            waited_s=LASTING_S,  # it is listed at once
+            ends_in_s=LISTED_S,
+        )
+
+
+def _join(parts: list[str]) -> str:
+    more = f", and {len(parts) - NAMES_MAX} more topics" if len(parts) > NAMES_MAX else ""
+    return ", ".join(parts[:NAMES_MAX]) + more

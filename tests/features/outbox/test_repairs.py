@@ -1,0 +1,237 @@
+"""Redis goes back: the relay sends again what it has lost, ahead of newer events, and nothing else."""
+
+import asyncio
+import contextlib
+import random
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from redbroker import RedBroker
+from redbroker.base.errors import value_or_raise
+from redbroker.base.troubles import NEW_CLUSTER, OLDER_LOSS, RESENT
+from redbroker.engine.log.log import Read
+from redbroker.features.outbox import kept_runs, lock, ownership, repairs
+from redbroker.wire.records import iter_records
+from tests.support.outbox_service import column
+from tests.support.repetitions import seeds
+from tests.support.servers import Server
+from tests.support.waiting import until
+from tests.support.worker_process import running_workers
+
+pytestmark = pytest.mark.slow
+
+
+class RestorableRedis(Server):
+    """A server that can be started again with any snapshot."""
+
+    def save(self) -> bytes:
+        self.command("SAVE")
+        return (self.directory / "dump.rdb").read_bytes()
+
+    async def restore(self, snapshot: bytes | None) -> None:
+        """Restart with a snapshot, or with all data. The relay's sends wait for the server meanwhile."""
+        if snapshot is None:
+            self.command("CLIENT", "PAUSE", 10_000, "WRITE")
+            snapshot = self.save()
+        self.kill()
+        (self.directory / "dump.rdb").write_bytes(snapshot)
+        await asyncio.sleep(1.05 - time.time() % 1)  # a leader epoch counts seconds
+        self.start()
+
+
+class Shop:
+    """An app with an outbox. The key of a value is its part before the colon."""
+
+    def __init__(self, url: str, engine: sa.Engine, **settings: Any) -> None:
+        self.app = RedBroker(url, **settings)
+        self.engine = engine
+        self.orders = self.app.topic("orders", key=str, value=str, partitions=2)
+        self.mails = self.app.queue("mails", value=str)
+        self.outbox = self.app.outbox(engine, lock="1s")
+
+    def commit(self, *values: str, **options: Any) -> None:
+        with self.engine.begin() as db:
+            for value in values:
+                self.outbox.add(db, self.orders, value, key=value.split(":")[0], **options)
+
+    def commit_job(self, value: str, **options: Any) -> str:
+        with self.engine.begin() as db:
+            return self.outbox.add(db, self.mails, value, **options)
+
+    async def send(self, *values: str, **options: Any) -> None:
+        self.commit(*values, **options)
+        await until(lambda: not self.count("outbox"), 30)
+
+    def count(self, table: str) -> int:
+        return column(self.engine, f"SELECT count(*) FROM redbroker_{table}")[0]
+
+    def list_causes(self) -> set[str]:
+        return {trouble.cause for trouble in self.app.connection._troubles.list_lasting()}
+
+    async def read(self) -> list[str]:
+        engine = self.app.connection.engine
+        values = []
+        topic = await engine.topics.find("orders")
+        for partition in range(2):
+            [result] = await engine.log.read([Read(topic, partition, 0, 1 << 20)], max_bytes=1 << 20)
+            for stored in value_or_raise(result).batches:
+                values += [bytes(record.value).decode() for record in iter_records(stored.batch)]
+        return values
+
+
+def group_by_key(values: list[str]) -> dict[str, list[str]]:
+    groups = defaultdict[str, list[str]](list)
+    for value in values:
+        groups[value.split(":")[0]].append(value)
+    return groups
+
+
+@pytest.fixture
+def driver() -> str:
+    return "pysqlite"
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[RestorableRedis]:
+    monkeypatch.setattr(lock, "ATTEMPT_S", 0.05)
+    server = RestorableRedis()
+    with server:
+        yield server
+
+
+@pytest.fixture
+async def shop(server: RestorableRedis, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    monkeypatch.setattr(repairs, "WATCH_S", 0.1)
+    shop = Shop(server.url, engine)
+    async with shop.app:
+        yield shop
+
+
+@pytest.mark.parametrize("seed", seeds(quick=1, total=3))
+@pytest.mark.parametrize(("driver", "scheme"), [("psycopg", "redis"), ("pysqlite", "kafka")])
+async def test_each_event_is_in_redis_once_and_in_order_after_drawn_losses(
+    server: RestorableRedis, engine: sa.Engine, scheme: str, seed: int
+) -> None:
+    draw = random.Random(seed)
+    committed: list[str] = []
+
+    async def keep_committing() -> None:
+        while True:
+            committed.append(f"{draw.choice('abcde')}:{len(committed)}")
+            shop.commit(committed[-1])
+            await asyncio.sleep(0.01)
+
+    with contextlib.ExitStack() as stack:
+        url = server.url
+        if scheme == "kafka":
+            [worker] = stack.enter_context(running_workers(server.url, count=1))
+            url = f"kafka://{worker.address}"
+        shop = Shop(url, engine)
+        async with shop.app:
+            traffic = asyncio.create_task(keep_committing())
+            for has_loss in draw.sample([True, True, False], k=3):
+                snapshot = server.save()
+                sent_count = shop.app.health()["outbox"]["sent"] + len(committed) // 10 + 5
+                await until(lambda count=sent_count: shop.app.health()["outbox"]["sent"] > count, 30)
+                await server.restore(snapshot if has_loss else None)
+            traffic.cancel()
+            last_values = [f"{key}:last" for key in "abcde"]
+            await shop.send(*last_values)
+            assert group_by_key(await shop.read()) == group_by_key(committed + last_values)
+            assert RESENT in shop.list_causes() and OLDER_LOSS not in shop.list_causes()
+
+
+@pytest.mark.parametrize("has_topic", [True, False])
+async def test_a_relay_repairs_before_its_first_send(
+    server: RestorableRedis, engine: sa.Engine, has_topic: bool
+) -> None:
+    async with RedBroker(server.url):
+        snapshot = server.save()
+    first = Shop(server.url, engine)
+    async with first.app:
+        await first.send("a:1")
+        snapshot = server.save() if has_topic else snapshot
+        await first.send("a:2", "a:3")
+    await server.restore(snapshot)
+    second = Shop(server.url, engine)
+    second.commit("a:4")
+    async with second.app:
+        await second.send()
+        assert await second.read() == ["a:1", "a:2", "a:3", "a:4"]
+
+
+async def test_only_lost_deadlines_and_jobs_are_sent_again(server: RestorableRedis, shop: Shop) -> None:
+    def count_waiting() -> Counter[str]:
+        keys = server.command("KEYS", "*:delayed_batches")
+        return sum((Counter({key.decode()[4:9]: server.command("HLEN", key)}) for key in keys), Counter())
+
+    cancelled_id = shop.commit_job("cancelled", delay="1h", result=True)
+    shop.commit_job("kept", delay="1h")
+    await shop.send("a:kept", delay="1h")
+    assert await shop.app.job(cancelled_id).cancel()
+    snapshot = server.save()
+    lost_id = shop.commit_job("lost", delay="1h", result=True)
+    shop.commit_job("lost", delay="1h", unique="u")
+    await shop.send("a:lost", delay="1h")
+    await server.restore(snapshot)
+    await until(lambda: shop.app.health()["outbox"]["sent"] == 9 and not shop.count("outbox"), 30)
+    assert count_waiting() == {"order": 2, "mails": 3}
+    assert await shop.app.job(lost_id).cancel()
+
+
+async def test_a_trim_a_deletion_and_a_whole_restart_resend_nothing(server: RestorableRedis, shop: Shop) -> None:
+    engine = shop.app.connection.engine
+    await shop.send("a:1", "b:1")
+    await engine.log.trim([(engine.topics.get("orders"), partition, -1) for partition in range(2)])
+    await server.restore(None)
+    await shop.send("a:2")
+    await engine.topics.delete("orders")
+    await shop.send("a:3")
+    assert await shop.read() == ["a:3"]
+    assert shop.app.health()["outbox"]["sent"] == 4 and RESENT not in shop.list_causes()
+
+
+async def test_a_loss_of_expired_events_is_listed(
+    server: RestorableRedis, shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.send("a:1")
+    snapshot = server.save()
+    with monkeypatch.context() as patch:
+        patch.setattr(kept_runs, "KEEP_MS", 200)
+        await shop.send("a:2")
+        await until(lambda: not shop.count("sent"))
+    monkeypatch.setattr(kept_runs.KeptRuns, "has_expired_rows", True)
+    await shop.send("a:3")
+    await server.restore(snapshot)
+    await until(lambda: shop.list_causes() >= {RESENT, OLDER_LOSS} and not shop.count("outbox"), 30)
+    assert await shop.read() == ["a:1", "a:3"]
+
+
+@pytest.mark.parametrize("ending", ["backup", "move"])
+async def test_an_empty_redis_gets_nothing_until_its_backup_or_a_move(
+    server: RestorableRedis, shop: Shop, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    await shop.send("a:1")
+    engine = shop.app.connection.engine
+    monkeypatch.setattr(engine, "settings", engine.settings.model_copy(update={"storage_disposable": False}))
+    snapshot = server.save()
+    await shop.send("a:2")
+    server.flush()
+    shop.commit("a:3")
+    await until(lambda: NEW_CLUSTER in shop.list_causes())
+    assert (shop.count("outbox"), shop.count("sent")) == (1, 2)
+    if ending == "backup":
+        await server.restore(snapshot)
+    else:
+        async with RedBroker(server.url) as other:
+            cluster = await ownership.load_cluster(other.connection.engine)
+        with shop.engine.begin() as db:
+            db.exec_driver_sql(ownership.MOVE, (ownership.Owner(cluster, resends=True).to_json(),))
+    await until(lambda: not shop.count("outbox"), 30)
+    assert await shop.read() == ["a:1", "a:2", "a:3"]
+    assert NEW_CLUSTER not in shop.list_causes()
