@@ -38,6 +38,10 @@ def empty(*orders: int) -> Op:
     return {"f": "empty", "type": "ok", "first_order": SECOND, "events": {"placed": list(orders)}}
 
 
+def listing(*ids: str) -> Op:
+    return {"f": "problems", "type": "ok", "at": 40.0, "ids": list(ids)}
+
+
 def note(f: str, type_: str, **words: Any) -> Op:
     return {"f": f, "type": type_, **words}
 
@@ -63,6 +67,10 @@ def test_a_customer_orders_only_for_a_while() -> None:
         (build_ending(empty(FIRST, SECOND)), "sent-unconfirmed"),
         (build_ending(twin([FIRST], [FIRST, FIRST])), "twin-resent"),
         (build_ending(read(40), read(55), twin([], [])), "twin-repeated"),
+        (build_ending(note("problems", "fail", at=1, expected="shop:resent", ids=[])), "unreported"),
+        (build_ending(restore("ledger", 10, 30), listing("dropped:billing:restored")), "false-report"),
+        (build_ending(listing("failing:shop:resent"), restore("redis", 10, 50)), "false-report"),
+        (build_ending(restore("redis", 10, 30), listing("failing:shop:older loss")), "false-report"),
         (build_ending(note("catch-up", "fail", name="trim", count=1, example=[])), "not-repaired"),
         (build_ending(note("process", "exit", process="shop-1")), "needs-person"),
         (build_ending(note("process", "hang", process="shop-1")), "needs-person"),
@@ -83,6 +91,8 @@ def test_the_checker_finds_each_anomaly_and_no_other(ending: Ending, anomaly: st
         build_ending(events={"billed": [FIRST, SECOND, FIRST, SECOND]}),
         build_ending(events={"placed": [*ORDERS, GONE]}),
         build_ending(empty(FIRST)),
+        build_ending(restore("billing", 10, 30), listing("dropped:billing:restored", "redis_down")),
+        build_ending(restore("redis", 10, 30), listing("failing:shop:resent")),
         build_ending(twin([FIRST, FIRST], [FIRST, FIRST])),
         build_ending(twin([], [FIRST])),
         build_ending(twin([FIRST, SECOND], [FIRST, SECOND, SECOND])),

@@ -8,6 +8,8 @@ not-repaired       all that is true soon after each fault, and not only after a 
 sent-unconfirmed   no new event goes to an emptied Redis before the command
 twin-resent        a twin sends no event again that had left its outbox
 twin-repeated      after a twin, no group reads a record again that it had committed
+unreported         the list of problems says what was repaired, and that events wait for an emptied Redis
+false-report       it reports no loss of a store that has lost nothing, and no loss beyond the repair of one store
 needs-person       no process ends by itself or fails to stop, each outbox gets empty, and the command succeeds
 
 One loss is tolerated, as `job-finished`: a job had finished, and a restore of its database has undone its effect.
@@ -27,6 +29,11 @@ JOB_COMMIT_S = 2.0
 """A job commits within so long after it has noted its call."""
 GROUP_COMMIT_S = 5.0
 """A group commits a record within so long after it has read it."""
+RESTORED = "restored"
+RESENT = "resent"
+OLDER_LOSS = "older loss"
+NEW_CLUSTER = "new cluster"
+"""These four end the ids of problems, after the name of a group or service."""
 
 Op = dict[str, Any]
 
@@ -59,6 +66,7 @@ def check(ending: Ending) -> Verdict:
     for twin in ending.select("twin", "ok"):
         check_twin_sends(twin, verdict)
         check_twin_reads(twin, ending, verdict)
+    check_problems(ending, verdict)
     check_unattended(ending, verdict)
     return verdict
 
@@ -147,6 +155,24 @@ def check_twin_reads(twin: Op, ending: Ending, verdict: Verdict) -> None:
             earlier_s = last_read_s.get((read["event"], read["order"]), read["at"])
             if earlier_s < twin["since"] - GROUP_COMMIT_S:
                 verdict.add("twin-repeated", True, f"{read['event']} {read['order']} after {twin['name']}")
+
+
+def check_problems(ending: Ending, verdict: Verdict) -> None:
+    for listing in ending.select("problems", "fail"):
+        verdict.add("unreported", True, f"{listing['expected']} is not in {listing['ids']}")
+    for listing in ending.select("problems", "ok", "fail"):
+        restored_stores = {op["store"] for op in ending.select("restore", "ok") if op["at"] < listing["at"]}
+        for problem_id in listing["ids"]:
+            if not list_needed_restores(problem_id) <= restored_stores:
+                verdict.add("false-report", True, problem_id)
+
+
+def list_needed_restores(problem_id: str) -> set[str]:
+    """Return the stores that must have gone back for a problem to be true. Its id is `KIND:NAME:CAUSE`."""
+    _, _, subject = problem_id.partition(":")
+    name, _, cause = subject.partition(":")
+    stores_by_cause = {RESTORED: {name}, RESENT: {"redis"}, NEW_CLUSTER: {"redis"}, OLDER_LOSS: {name, "redis"}}
+    return stores_by_cause.get(cause, set())
 
 
 def check_unattended(ending: Ending, verdict: Verdict) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
+from tests.system.faults.restores.checker import NEW_CLUSTER, RESENT, RESTORED
 from tests.system.faults.restores.services import SERVICES
 from tests.system.faults.restores.stage import Stage
 
@@ -123,6 +124,8 @@ def empty_redis(stage: Stage, dice: Random) -> None:
     first_order = stage.number_next_order()
     time.sleep(dice.uniform(*EMPTY_S))
     stage.history.add("empty", "ok", first_order=first_order, events=stage.redis.read_events())
+    note_restore(stage, "redis", since_s=0)
+    stage.read_problems(expected=f"shop:{NEW_CLUSTER}")
 
 
 def empty_and_move(stage: Stage, dice: Random) -> None:
@@ -213,3 +216,8 @@ TWINS: dict[str, Fault] = {
     "restart": restart_service,
 }
 RESTORES = LOSSES | TWINS
+PROBLEMS = {
+    **{f"{name}-{service}": f"{service}:{RESTORED}" for name in ("dump", "stopped-dump") for service in READERS},
+    **dict.fromkeys(("snapshot", "stopped-snapshot", "empty-backup"), f"shop:{RESENT}"),
+}
+"""For the faults that lose something for certain: the end of the id that the list of problems must have afterwards."""

@@ -9,7 +9,7 @@ from random import Random
 
 from tests.system.faults.history import read_history
 from tests.system.faults.restores.checker import Ending, find_missing
-from tests.system.faults.restores.drawn import READERS, RESTORES, TWINS
+from tests.system.faults.restores.drawn import PROBLEMS, READERS, RESTORES, TWINS
 from tests.system.faults.restores.services import SERVICES
 from tests.system.faults.restores.stage import Setup, Stage
 from tests.system.faults.verdict import Verdict
@@ -50,6 +50,7 @@ def run_restores(seed: int, names: Iterable[str], folder: Path, setup: Setup, ca
         stage.stop_ordering()
         catch_up(stage, "the last order", catch_up_s, new_orders=0)
         stage.wait_for_outboxes()
+        stage.read_problems()
         return read_ending(stage)
 
 
@@ -67,6 +68,8 @@ def cause_fault(stage: Stage, name: str, dice: Random, catch_up_s: float) -> boo
     if name in TWINS:
         events = {"events_before": events_before, "events_after": stage.redis.read_events()}
         stage.history.add("twin", "ok", name=name, since=since_s, sent_orders=sent_orders, **events)
+    if has_caught_up and name in PROBLEMS:
+        stage.read_problems(expected=PROBLEMS[name])
     return has_caught_up
 
 

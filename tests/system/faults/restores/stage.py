@@ -25,6 +25,7 @@ MAIN = "tests.system.faults.restores.main"
 PROCESSES = 2
 COMMAND_S = 120.0
 DRAIN_S = 60.0
+LISTED_S = 45.0
 
 
 @dataclass(frozen=True)
@@ -143,6 +144,20 @@ class Stage:
         result = self._run("outbox", "move", f"{MAIN}:app", "--yes", deployment=deployment)
         output = result.stdout + result.stderr
         self.history.add("command", "fail" if result.returncode else "ok", output=output)
+
+    def read_problems(self, expected: str = "") -> None:
+        """Note the ids in the list of problems. With `expected`, first wait for one that ends so."""
+        if self._setup.version != TODAY:
+            return
+        deadline_s = time.monotonic() + LISTED_S
+        while True:
+            report, _ = json.JSONDecoder().raw_decode(self.run_command("doctor", "--format=json"))
+            ids = [problem["id"] for problem in report["problems"]]
+            is_listed = not expected or any(id_.endswith(expected) for id_ in ids)
+            if is_listed or time.monotonic() > deadline_s:
+                break
+            time.sleep(1)
+        self.history.add("problems", "ok" if is_listed else "fail", expected=expected, ids=ids)
 
     def run_command(self, *words: str) -> str:
         """Run a command of `redbroker` on Redis, and return its output."""
