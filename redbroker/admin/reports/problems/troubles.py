@@ -13,7 +13,17 @@ from redbroker.admin.reports.problems.subjects import format_describe_command, g
 from redbroker.admin.reports.problems.waiting_work import OUTBOX_COMMAND
 from redbroker.admin.wording import format_duration, join_names
 from redbroker.base.command_lines import format_command
-from redbroker.base.troubles import EXPIRED, LONG_CALL, NEW_CLUSTER, OLDER_LOSS, RESENT, RESTORED, RETRIES, Owner
+from redbroker.base.troubles import (
+    EXPIRED,
+    LONG_CALL,
+    NEW_CLUSTER,
+    OLD_TABLES,
+    OLDER_LOSS,
+    RESENT,
+    RESTORED,
+    RETRIES,
+    Owner,
+)
 from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
@@ -38,8 +48,9 @@ LOSS_PROBLEMS: dict[str, tuple[Severity, str]] = {
     NEW_CLUSTER: ("critical", "sends nothing, because Redis has a new cluster id"),
     RESENT: ("info", "has repaired a loss of Redis"),
     OLDER_LOSS: ("warning", "cannot repair all that Redis may have lost"),
+    OLD_TABLES: ("warning", "needs a migration of its database"),
 }
-"""By cause: the severity and the predicate of what an outbox finds after a loss. Each is a problem of its own."""
+"""By cause: the severity and the predicate of what concerns the repair of losses. Each is a problem of its own."""
 EXPLAINING_KINDS: dict[State, tuple[Kind, ...]] = {
     "stopped": ("outage", "crash_loop", "outbox", "stuck"),
     "failing": ("outage", "crash_loop", "outbox", "waiting_keys", "failing"),
@@ -178,7 +189,7 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
     fix = ""
     if owner.group:
         fix = format_describe_command(facts, owner.group)
-    elif owner.is_outbox:
+    elif owner.is_outbox and first.trouble.cause != OLD_TABLES:  # that may be about an inbox
         title = f"The outbox of service {name}"
         fix = OUTBOX_COMMAND
     count = sum(seen.trouble.amount for seen in troubles)

@@ -88,6 +88,14 @@ def test_a_problem_that_covers_the_work_gets_the_reason() -> None:
     assert "10.0.0.1 hangs" in problem["effect"]
 
 
+def test_old_tables_are_a_problem_of_their_own_that_claims_no_stall() -> None:
+    stall = STALL._replace(owner=Owner(is_outbox=True))
+    assert sorted(list_headlines(troubles=(stall, stall._replace(cause=troubles.OLD_TABLES)))) == [
+        "warning: Service shop needs a migration of its database",
+        "warning: The outbox of service shop has work that stands still",
+    ]
+
+
 def test_a_blocked_outbox_is_one_problem() -> None:
     of_app = STALL._replace(owner=Owner())
     of_outbox = STALL._replace(owner=Owner(is_outbox=True))
