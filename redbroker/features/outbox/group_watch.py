@@ -152,7 +152,8 @@ class GroupWatch:
         watched = self._watch(partition, record.offset)
         key = record.key if self._is_parallel else None
         while True:
-            witness_id = watched.witnesses.find(key)
+            # Without an id, the table is gone, and a witness is only from a call that has ended after that.
+            witness_id = None if self._database_id is None else watched.witnesses.find(key)
             is_watched = witness_id is not None or await self._check()
             if self.is_leaving:
                 await asyncio.Event().wait()
