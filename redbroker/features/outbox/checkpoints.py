@@ -4,7 +4,7 @@
     Redis          in the metadata of that commit, a `Seal`: the id of the database, and that stamp
 
 The checkpoint is stored first. So a seal whose stamp the database lacks shows that the database has gone back. A commit
-without a seal, as after a seek, shows nothing. See docs/internals/decisions/60-a-database-that-goes-back.md.
+without a seal, as after a seek, shows nothing. See docs/internals/decisions/0060-database-checkpoints.md.
 """
 
 import hashlib

@@ -228,6 +228,10 @@ async def test_a_dump_keeps_the_group_and_a_seek_begins_anew(
         _, command, _ = billing.failure.split("`")
     await as_json_in_process(valkey.url, *command.split()[1:], "--yes")
     await billing.run_once(range(10, 15), preview_books)
+    await as_json_in_process(valkey.url, "group", "seek", "billing", "--by", "0", "--yes")
+    async with Billing(valkey.url, books.engine).running() as continued:
+        await continued.send([15])
+        await books.wait_for([*range(5), 15])
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
