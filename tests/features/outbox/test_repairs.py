@@ -6,6 +6,7 @@ import random
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,44 +15,47 @@ import sqlalchemy as sa
 from redbroker import RedBroker
 from redbroker.base.errors import value_or_raise
 from redbroker.base.troubles import NEW_CLUSTER, OLDER_LOSS, RESENT
+from redbroker.client.remote.brokers import Brokers
 from redbroker.engine.log.log import Read
+from redbroker.engine.slots import key_slot
 from redbroker.features.outbox import kept_runs, lock, ownership, repairs
 from redbroker.wire.records import iter_records
+from tests.support.clusters import a_cluster, a_sentinel, in_step
 from tests.support.outbox_service import column
 from tests.support.repetitions import seeds
+from tests.support.secure_servers import PASSWORDS
 from tests.support.servers import Server
+from tests.support.teams import running_teams
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
 
 pytestmark = pytest.mark.slow
 
 
-class RestorableRedis(Server):
-    """A server that can be started again with any snapshot."""
+def save(server: Server) -> bytes:
+    server.command("SAVE")
+    return (server.directory / "dump.rdb").read_bytes()
 
-    def save(self) -> bytes:
-        self.command("SAVE")
-        return (self.directory / "dump.rdb").read_bytes()
 
-    async def restore(self, snapshot: bytes | None) -> None:
-        """Restart with a snapshot, or with all data. The relay's sends wait for the server meanwhile."""
-        if snapshot is None:
-            self.command("CLIENT", "PAUSE", 10_000, "WRITE")
-            snapshot = self.save()
-        self.kill()
-        (self.directory / "dump.rdb").write_bytes(snapshot)
-        await asyncio.sleep(1.05 - time.time() % 1)  # a leader epoch counts seconds
-        self.start()
+async def restore(server: Server, snapshot: bytes | None) -> None:
+    """Restart a server with a snapshot, or with all its data. The relay's sends wait for it meanwhile."""
+    if snapshot is None:
+        server.command("CLIENT", "PAUSE", 10_000, "WRITE")
+        snapshot = save(server)
+    server.kill()
+    (server.directory / "dump.rdb").write_bytes(snapshot)
+    await asyncio.sleep(1.05 - time.time() % 1)  # a leader epoch counts seconds
+    server.start()
 
 
 class Shop:
     """An app with an outbox. The key of a value is its part before the colon."""
 
-    def __init__(self, url: str, engine: sa.Engine, **settings: Any) -> None:
+    def __init__(self, url: str, engine: sa.Engine, prefix: str = "", **settings: Any) -> None:
         self.app = RedBroker(url, **settings)
         self.engine = engine
-        self.orders = self.app.topic("orders", key=str, value=str, partitions=2)
-        self.mails = self.app.queue("mails", value=str)
+        self.orders = self.app.topic(f"{prefix}orders", key=str, value=str, partitions=2)
+        self.mails = self.app.queue(f"{prefix}mails", value=str)
         self.outbox = self.app.outbox(engine, lock="1s")
 
     def commit(self, *values: str, **options: Any) -> None:
@@ -76,7 +80,7 @@ class Shop:
     async def read(self) -> list[str]:
         engine = self.app.connection.engine
         values = []
-        topic = await engine.topics.find("orders")
+        topic = await engine.topics.find(self.orders.name)
         for partition in range(2):
             [result] = await engine.log.read([Read(topic, partition, 0, 1 << 20)], max_bytes=1 << 20)
             for stored in value_or_raise(result).batches:
@@ -97,15 +101,14 @@ def driver() -> str:
 
 
 @pytest.fixture
-def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[RestorableRedis]:
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     monkeypatch.setattr(lock, "ATTEMPT_S", 0.05)
-    server = RestorableRedis()
-    with server:
+    with Server() as server:
         yield server
 
 
 @pytest.fixture
-async def shop(server: RestorableRedis, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+async def shop(server: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     monkeypatch.setattr(repairs, "WATCH_S", 0.1)
     shop = Shop(server.url, engine)
     async with shop.app:
@@ -115,7 +118,7 @@ async def shop(server: RestorableRedis, engine: sa.Engine, monkeypatch: pytest.M
 @pytest.mark.parametrize("seed", seeds(quick=1, total=3))
 @pytest.mark.parametrize(("driver", "scheme"), [("psycopg", "redis"), ("pysqlite", "kafka")])
 async def test_each_event_is_in_redis_once_and_in_order_after_drawn_losses(
-    server: RestorableRedis, engine: sa.Engine, scheme: str, seed: int
+    server: Server, engine: sa.Engine, scheme: str, seed: int
 ) -> None:
     draw = random.Random(seed)
     committed: list[str] = []
@@ -135,10 +138,10 @@ async def test_each_event_is_in_redis_once_and_in_order_after_drawn_losses(
         async with shop.app:
             traffic = asyncio.create_task(keep_committing())
             for has_loss in draw.sample([True, True, False], k=3):
-                snapshot = server.save()
+                snapshot = save(server)
                 sent_count = shop.app.health()["outbox"]["sent"] + len(committed) // 10 + 5
                 await until(lambda count=sent_count: shop.app.health()["outbox"]["sent"] > count, 30)
-                await server.restore(snapshot if has_loss else None)
+                await restore(server, snapshot if has_loss else None)
             traffic.cancel()
             last_values = [f"{key}:last" for key in "abcde"]
             await shop.send(*last_values)
@@ -147,17 +150,15 @@ async def test_each_event_is_in_redis_once_and_in_order_after_drawn_losses(
 
 
 @pytest.mark.parametrize("has_topic", [True, False])
-async def test_a_relay_repairs_before_its_first_send(
-    server: RestorableRedis, engine: sa.Engine, has_topic: bool
-) -> None:
+async def test_a_relay_repairs_before_its_first_send(server: Server, engine: sa.Engine, has_topic: bool) -> None:
     async with RedBroker(server.url):
-        snapshot = server.save()
+        snapshot = save(server)
     first = Shop(server.url, engine)
     async with first.app:
         await first.send("a:1")
-        snapshot = server.save() if has_topic else snapshot
+        snapshot = save(server) if has_topic else snapshot
         await first.send("a:2", "a:3")
-    await server.restore(snapshot)
+    await restore(server, snapshot)
     second = Shop(server.url, engine)
     second.commit("a:4")
     async with second.app:
@@ -165,7 +166,7 @@ async def test_a_relay_repairs_before_its_first_send(
         assert await second.read() == ["a:1", "a:2", "a:3", "a:4"]
 
 
-async def test_only_lost_deadlines_and_jobs_are_sent_again(server: RestorableRedis, shop: Shop) -> None:
+async def test_only_lost_deadlines_and_jobs_are_sent_again(server: Server, shop: Shop) -> None:
     def count_waiting() -> Counter[str]:
         keys = server.command("KEYS", "*:delayed_batches")
         return sum((Counter({key.decode()[4:9]: server.command("HLEN", key)}) for key in keys), Counter())
@@ -174,21 +175,21 @@ async def test_only_lost_deadlines_and_jobs_are_sent_again(server: RestorableRed
     shop.commit_job("kept", delay="1h")
     await shop.send("a:kept", delay="1h")
     assert await shop.app.job(cancelled_id).cancel()
-    snapshot = server.save()
+    snapshot = save(server)
     lost_id = shop.commit_job("lost", delay="1h", result=True)
     shop.commit_job("lost", delay="1h", unique="u")
     await shop.send("a:lost", delay="1h")
-    await server.restore(snapshot)
+    await restore(server, snapshot)
     await until(lambda: shop.app.health()["outbox"]["sent"] == 9 and not shop.count("outbox"), 30)
     assert count_waiting() == {"order": 2, "mails": 3}
     assert await shop.app.job(lost_id).cancel()
 
 
-async def test_a_trim_a_deletion_and_a_whole_restart_resend_nothing(server: RestorableRedis, shop: Shop) -> None:
+async def test_a_trim_a_deletion_and_a_whole_restart_resend_nothing(server: Server, shop: Shop) -> None:
     engine = shop.app.connection.engine
     await shop.send("a:1", "b:1")
     await engine.log.trim([(engine.topics.get("orders"), partition, -1) for partition in range(2)])
-    await server.restore(None)
+    await restore(server, None)
     await shop.send("a:2")
     await engine.topics.delete("orders")
     await shop.send("a:3")
@@ -196,37 +197,35 @@ async def test_a_trim_a_deletion_and_a_whole_restart_resend_nothing(server: Rest
     assert shop.app.health()["outbox"]["sent"] == 4 and RESENT not in shop.list_causes()
 
 
-async def test_a_loss_of_expired_events_is_listed(
-    server: RestorableRedis, shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_loss_of_expired_events_is_listed(server: Server, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.send("a:1")
-    snapshot = server.save()
+    snapshot = save(server)
     with monkeypatch.context() as patch:
         patch.setattr(kept_runs, "KEEP_MS", 200)
         await shop.send("a:2")
         await until(lambda: not shop.count("sent"))
     monkeypatch.setattr(kept_runs.KeptRuns, "has_expired_rows", True)
     await shop.send("a:3")
-    await server.restore(snapshot)
+    await restore(server, snapshot)
     await until(lambda: shop.list_causes() >= {RESENT, OLDER_LOSS} and not shop.count("outbox"), 30)
     assert await shop.read() == ["a:1", "a:3"]
 
 
 @pytest.mark.parametrize("ending", ["backup", "move"])
 async def test_an_empty_redis_gets_nothing_until_its_backup_or_a_move(
-    server: RestorableRedis, shop: Shop, monkeypatch: pytest.MonkeyPatch, ending: str
+    server: Server, shop: Shop, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     await shop.send("a:1")
     engine = shop.app.connection.engine
     monkeypatch.setattr(engine, "settings", engine.settings.model_copy(update={"storage_disposable": False}))
-    snapshot = server.save()
+    snapshot = save(server)
     await shop.send("a:2")
     server.flush()
     shop.commit("a:3")
     await until(lambda: NEW_CLUSTER in shop.list_causes())
     assert (shop.count("outbox"), shop.count("sent")) == (1, 2)
     if ending == "backup":
-        await server.restore(snapshot)
+        await restore(server, snapshot)
     else:
         async with RedBroker(server.url) as other:
             cluster = await ownership.load_cluster(other.connection.engine)
@@ -235,3 +234,83 @@ async def test_an_empty_redis_gets_nothing_until_its_backup_or_a_move(
     await until(lambda: not shop.count("outbox"), 30)
     assert await shop.read() == ["a:1", "a:2", "a:3"]
     assert NEW_CLUSTER not in shop.list_causes()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_loss", [True, False])
+async def test_a_failover_resends_just_what_the_replica_lacks(engine: sa.Engine, has_loss: bool) -> None:
+    with a_sentinel() as sentinels:
+        shop = Shop(sentinels.url, engine, min_insync_replicas=1)
+        async with shop.app:
+            await shop.send("a:1")
+            in_step(sentinels.master)
+            if has_loss:
+                sentinels.replica.command("CONFIG", "SET", "masterauth", "wrong")
+                sentinels.master.command("CLIENT", "KILL", "TYPE", "replica")
+            await shop.send("a:2", "a:3")
+            if not has_loss:
+                in_step(sentinels.master)
+            sentinels.kill_master()
+            await shop.send("a:4")
+            assert await shop.read() == ["a:1", "a:2", "a:3", "a:4"]
+            assert shop.app.health()["outbox"]["sent"] == (6 if has_loss else 4)
+
+
+@pytest.mark.long
+async def test_one_shard_goes_back_and_a_moved_slot_resends_nothing(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The shard has the partitions. The other one keeps the states of jobs, of which one is cancelled."""
+    monkeypatch.setattr(repairs, "WATCH_S", 0.2)
+    slots = {key_slot(f"{{{name}:{number}}}".encode()) for name in ("orders", "mails") for number in range(2)}
+    with a_cluster(2, 0, slots=[sorted(set(range(16_384)) - slots), sorted(slots)]) as cluster:
+        other, shard = cluster.nodes
+        shop = Shop(cluster.url, engine, num_partitions=2)
+        async with shop.app:
+            await shop.send("a:1", "d:1")
+            snapshot = save(shard)
+            cancelled_id = shop.commit_job("cancelled", delay="1h", result=True)
+            shop.commit_job("delayed", delay="1h", result=True)
+            shop.commit_job("appended", result=True)
+            await shop.send("a:2", "d:2")
+            assert await shop.app.job(cancelled_id).cancel()
+            await restore(shard, snapshot)
+            await until(lambda: shop.app.health()["outbox"]["sent"] == 12 and not shop.count("outbox"), 30)
+            assert [shard.command("HLEN", key) for key in shard.command("KEYS", "*:delayed_batches")] == [1]
+            assert [shard.command("XLEN", key) for key in shard.command("KEYS", "*mails*:log")] == [1]
+            for number in range(2):
+                list(cluster.migrate_key_by_key(key_slot(b"{orders:%d}" % number), other))
+            await shop.send("a:3", "d:3")
+            assert group_by_key(await shop.read()) == {key: [f"{key}:{n}" for n in (1, 2, 3)] for key in "ad"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_witnesses", [True, False], ids=["worker", "as Apache Kafka"])
+async def test_a_team_repairs_through_the_kafka_port(
+    engine: sa.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_witnesses: bool
+) -> None:
+    """Without witnesses, the lost deadline is not proved, and the one that Redis still has is not doubled."""
+    monkeypatch.setattr(repairs, "WATCH_S", 0.2)
+    has_api = Brokers.has_api
+    monkeypatch.setattr(
+        Brokers, "has_api", lambda self, api: (has_witnesses or api != "witness") and has_api(self, api)
+    )
+    with running_teams(tmp_path) as teams:
+        server = teams.storage
+        address = teams.servers.addresses["sasl_ssl"].rpartition("/")[2]
+        monkeypatch.setenv("REDBROKER_KAFKA_USERNAME", "alice")
+        monkeypatch.setenv("REDBROKER_KAFKA_PASSWORD_FILE", teams.file("password", PASSWORDS["alice"]))
+        monkeypatch.setenv("REDBROKER_KAFKA_TLS_CA_FILE", str(teams.servers.authority.ca))
+        shop = Shop(f"kafka://{address}", engine, prefix="a.")
+        async with shop.app:
+            await shop.send("a:1")
+            await shop.send("a:kept", delay="1h")
+            snapshot = save(server)
+            await shop.send("a:2")
+            await shop.send("a:lost", delay="1h")
+            await restore(server, snapshot)
+            await until(lambda: RESENT in shop.list_causes(), 30)
+            await shop.send("a:3")
+            assert await shop.read() == ["a:1", "a:2", "a:3"]
+            [key] = server.command("KEYS", "*:delayed_batches")
+            assert server.command("HLEN", key) == (2 if has_witnesses else 1)

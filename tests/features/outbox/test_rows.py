@@ -125,6 +125,30 @@ def test_move_gives_the_table_to_the_cluster_of_the_app(
     asyncio.run(reach_state(install(valkey.url), "refused"))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--only-waiting"]])
+def test_move_shows_what_it_sends_again(
+    install: Install, valkey: Server, engine: sa.Engine, options: list[str]
+) -> None:
+    async def send_one(prefix: str, *, with_job: bool) -> int:
+        app = install(valkey.url, key_prefix=prefix)
+        mails = app.queue("mails")
+        with engine.begin() as db:
+            app._declared.outbox.add(db, app.topics["orders"], b"order", key=b"ann")
+            if with_job:
+                app._declared.outbox.add(db, mails, b"mail")
+        async with app:
+            await until(lambda: not column(engine, "SELECT id FROM redbroker_outbox"))
+            return app.health()["outbox"]["sent"]
+
+    asyncio.run(send_one("first", with_job=True))
+    install(valkey.url, key_prefix="next")
+    shown = command("outbox", "move", APP, "--dry-run", *options).out
+    assert ("sent again: 1 job of queue mails, 1 event of topic orders" in shown) == (not options)
+    command("outbox", "move", APP, "--yes", *options)
+    assert asyncio.run(send_one("next", with_job=False)) == (1 if options else 3)
+
+
 @pytest.mark.parametrize("driver", ["psycopg"])
 def test_a_move_is_no_sign_of_a_relay(install: Install, valkey: Server) -> None:
     install(valkey.url)

@@ -96,6 +96,17 @@ def test_old_tables_are_a_problem_of_their_own_that_claims_no_stall() -> None:
     ]
 
 
+def test_what_an_outbox_finds_after_a_loss_is_not_covered_by_its_backlog() -> None:
+    causes = (troubles.NEW_CLUSTER, troubles.OLDER_LOSS, troubles.RESENT)
+    found = tuple(STALL._replace(owner=Owner(is_outbox=True), cause=cause) for cause in causes)
+    assert set(list_headlines(troubles=found, outbox=OutboxState(3, 0, 600.0))) == {
+        "critical: The outbox of service shop is behind",
+        "critical: The outbox of service shop sends nothing, because Redis has a new cluster id",
+        "warning: The outbox of service shop cannot repair all that Redis may have lost",
+        "info: The outbox of service shop has repaired a loss of Redis",
+    }
+
+
 def test_a_blocked_outbox_is_one_problem() -> None:
     of_app = STALL._replace(owner=Owner())
     of_outbox = STALL._replace(owner=Owner(is_outbox=True))
