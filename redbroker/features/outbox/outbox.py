@@ -5,10 +5,11 @@ import json
 from collections.abc import Coroutine, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Unpack, overload
 
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.base.durations import Duration, to_ms
+from redbroker.base.late_module import LateModule
 from redbroker.features.jobs.app.function import FunctionSender
 from redbroker.features.jobs.app.queue import Queue
 from redbroker.features.outbox.connection import SqlConnection
@@ -19,17 +20,20 @@ from redbroker.features.outbox.events import Draft, Event, draft_job, draft_type
 from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.lost_events import report_lost_event
 from redbroker.features.outbox.origins import add_origin
-from redbroker.features.outbox.relay import OutboxUsage, Relay, parse_poll
 from redbroker.features.outbox.relay_watch import RelayWatch
 from redbroker.features.outbox.tenant_tables import Table
 from redbroker.features.outbox.transaction_sends import TransactionSends, find_send_ids
 from redbroker.features.outbox.unsent_jobs import UnsentJobs
+from redbroker.features.outbox.usage import OutboxUsage
 from redbroker.features.outbox.wakeups import WAKE_RELAY
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.features.jobs.app.blocking_queue import SendOptions
+    from redbroker.features.outbox import relay
+else:
+    relay = LateModule("redbroker.features.outbox.relay")
 
 Later = Coroutine[Any, Any, str]
 INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) SELECT"
@@ -61,7 +65,7 @@ class Outbox:
         acks = declared.config.acks
         if acks in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
-        poll_ms = parse_poll(poll)
+        poll_ms = _parse_poll(poll)
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = create_database(database)
@@ -71,9 +75,9 @@ class Outbox:
         self._relay_watch = RelayWatch()
         self._database.prepare_for_events()
 
-        def create_relay() -> Relay:
+        def create_relay() -> relay.Relay:
             self._database.schema.use_current_context()
-            return Relay(declared, self._database, poll_ms, lock_ms, self._usage)
+            return relay.Relay(declared, self._database, poll_ms, lock_ms, self._usage)
 
         declared.relay = create_relay
         add_database(declared, self._database)
@@ -214,3 +218,10 @@ def _build_insert(dialect: str, rows: Sequence[Event]) -> tuple[str, Sequence[An
 
 async def _return_later(event_id: str) -> str:
     return event_id
+
+
+def _parse_poll(poll: Duration | None) -> int | Literal["auto"] | None:
+    """Return the argument `poll` of `app.outbox`, with a duration in milliseconds."""
+    if poll == "auto":
+        return "auto"
+    return None if poll is None else to_ms("poll", poll, min_ms=1)

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from redbroker.app.calls.runner import Runner
 from redbroker.base.background import TaskSet
-from redbroker.base.durations import Duration, to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.base.troubles import Line, Owner, TroubleKey
@@ -37,6 +36,7 @@ from redbroker.features.outbox.pace import Pace
 from redbroker.features.outbox.reader import DUE, RowReader, read_rows
 from redbroker.features.outbox.relay_statements import RelayStatements
 from redbroker.features.outbox.repairs import Repairs
+from redbroker.features.outbox.usage import OutboxUsage
 from redbroker.features.outbox.wakeups import Wakeups, can_notify
 
 if TYPE_CHECKING:
@@ -65,23 +65,6 @@ NOT_SENT = (
     "Row %s of redbroker_outbox is not sent, so later ones with its key wait: %s"
     " (ID for `redbroker outbox discard`: %s)"
 )
-
-
-def parse_poll(poll: Duration | None) -> int | Literal["auto"] | None:
-    """Return the argument `poll` of `app.outbox`, with a duration in milliseconds."""
-    if poll == "auto":
-        return "auto"
-    return None if poll is None else to_ms("poll", poll, min_ms=1)
-
-
-class OutboxUsage:
-    """Whether this process has a relay, and whether something was added since its last relay has stopped.
-
-    In `app.test()`, the relay reads the table only after that, because other tests may have no database.
-    """
-
-    has_relay = False
-    has_added = False
 
 
 class Relay(Runner):

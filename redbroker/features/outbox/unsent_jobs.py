@@ -27,7 +27,7 @@ from redbroker.features.outbox.ownership import MOVE_FIX, load_cluster, load_own
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
-    from redbroker.features.outbox.relay import OutboxUsage
+    from redbroker.features.outbox.usage import OutboxUsage
 
 FIND = "SELECT details, value FROM redbroker_outbox WHERE event_id = ? LIMIT 1"
 FIND_S = REQUEST_TIMEOUT_S - 1

@@ -25,7 +25,7 @@ from tests.support.outbox_service import column
 from tests.support.repetitions import seeds
 from tests.support.secure_servers import PASSWORDS
 from tests.support.servers import Server
-from tests.support.teams import running_teams
+from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
 
@@ -105,6 +105,12 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     monkeypatch.setattr(lock, "ATTEMPT_S", 0.05)
     with Server() as server:
         yield server
+
+
+@pytest.fixture
+def teams(tmp_path: Path) -> Iterator[Teams]:
+    with running_teams(tmp_path) as teams:
+        yield teams
 
 
 @pytest.fixture
@@ -287,7 +293,7 @@ async def test_one_shard_goes_back_and_a_moved_slot_resends_nothing(
 @pytest.mark.long
 @pytest.mark.parametrize("has_witnesses", [True, False], ids=["worker", "as Apache Kafka"])
 async def test_a_team_repairs_through_the_kafka_port(
-    engine: sa.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_witnesses: bool
+    engine: sa.Engine, teams: Teams, monkeypatch: pytest.MonkeyPatch, has_witnesses: bool
 ) -> None:
     """Without witnesses, the lost deadline is not proved, and the one that Redis still has is not doubled."""
     monkeypatch.setattr(repairs, "WATCH_S", 0.2)
@@ -295,22 +301,21 @@ async def test_a_team_repairs_through_the_kafka_port(
     monkeypatch.setattr(
         Brokers, "has_api", lambda self, api: (has_witnesses or api != "witness") and has_api(self, api)
     )
-    with running_teams(tmp_path) as teams:
-        server = teams.storage
-        address = teams.servers.addresses["sasl_ssl"].rpartition("/")[2]
-        monkeypatch.setenv("REDBROKER_KAFKA_USERNAME", "alice")
-        monkeypatch.setenv("REDBROKER_KAFKA_PASSWORD_FILE", teams.file("password", PASSWORDS["alice"]))
-        monkeypatch.setenv("REDBROKER_KAFKA_TLS_CA_FILE", str(teams.servers.authority.ca))
-        shop = Shop(f"kafka://{address}", engine, prefix="a.")
-        async with shop.app:
-            await shop.send("a:1")
-            await shop.send("a:kept", delay="1h")
-            snapshot = save(server)
-            await shop.send("a:2")
-            await shop.send("a:lost", delay="1h")
-            await restore(server, snapshot)
-            await until(lambda: RESENT in shop.list_causes(), 30)
-            await shop.send("a:3")
-            assert await shop.read() == ["a:1", "a:2", "a:3"]
-            [key] = server.command("KEYS", "*:delayed_batches")
-            assert server.command("HLEN", key) == (2 if has_witnesses else 1)
+    server = teams.storage
+    address = teams.servers.addresses["sasl_ssl"].rpartition("/")[2]
+    monkeypatch.setenv("REDBROKER_KAFKA_USERNAME", "alice")
+    monkeypatch.setenv("REDBROKER_KAFKA_PASSWORD_FILE", teams.file("password", PASSWORDS["alice"]))
+    monkeypatch.setenv("REDBROKER_KAFKA_TLS_CA_FILE", str(teams.servers.authority.ca))
+    shop = Shop(f"kafka://{address}", engine, prefix="a.")
+    async with shop.app:
+        await shop.send("a:1")
+        await shop.send("a:kept", delay="1h")
+        snapshot = save(server)
+        await shop.send("a:2")
+        await shop.send("a:lost", delay="1h")
+        await restore(server, snapshot)
+        await until(lambda: RESENT in shop.list_causes(), 30)
+        await shop.send("a:3")
+        assert await shop.read() == ["a:1", "a:2", "a:3"]
+        [key] = server.command("KEYS", "*:delayed_batches")
+        assert server.command("HLEN", key) == (2 if has_witnesses else 1)
