@@ -129,7 +129,7 @@ class KeptRuns:
         if self._oldest_ms is None or span.oldest_ms < self._oldest_ms:
             self._oldest_ms = span.oldest_ms
         known = self._spans[span.topic].get(span.run)
-        has_grown = known is None or span.last > known.last
-        if has_grown or (known is not None and span.newest_ms > known.newest_ms):
-            self._spans[span.topic][span.run] = span if has_grown else span._replace(last=known.last)
-        return has_grown
+        if known is not None and span.last <= known.last:
+            return False
+        self._spans[span.topic][span.run] = span
+        return True
