@@ -17,14 +17,15 @@ MOMENT_S = (0.1, 0.8)
 NOTICE_S = 2.0
 """After so long, no relay may send to an emptied Redis."""
 EMPTY_S = (2.0, 5.0)
+SENDERS = ("shop", "billing")
 READERS = ("billing", "ledger")
 
 
 def work_on(stage: Stage, dice: Random) -> None:
     """Let the services do the work that a store will lose. Copy the stores meanwhile, for later faults."""
     time.sleep(dice.uniform(*LOST_S))
-    stage.make_copy("redis")
-    stage.make_copy(dice.choice(list(SERVICES)))
+    for store in stage.copies:
+        stage.make_copy(store)
 
 
 def note_restore(stage: Stage, store: str, since_s: float) -> None:
@@ -131,9 +132,9 @@ def empty_redis(stage: Stage, dice: Random) -> None:
 def empty_and_move(stage: Stage, dice: Random) -> None:
     """There is no backup, so a person moves the outboxes to the emptied Redis."""
     empty_redis(stage, dice)
-    for service in dice.sample(["shop", "billing"], 2):
+    for service in dice.sample(SENDERS, len(SENDERS)):
         stage.move_outbox(service)
-    stage.forget_copies()  # they belong to another installation, and would need the command again
+    stage.forget_copies("redis", *SENDERS)  # they belong to another installation, and would need the command again
 
 
 def empty_and_restore(stage: Stage, dice: Random) -> None:
@@ -182,7 +183,7 @@ def trim_topics(stage: Stage, dice: Random) -> None:
     """A person deletes the records that are handled, and then Redis restarts."""
     for topic in ("orders", "invoices"):
         stage.run_command("topic", "trim", topic, "--before", "@10s", "--yes")
-    stage.forget_copies()  # a database that returned to one would need the deleted records
+    stage.forget_copies(*READERS)  # a database that returned to one would need the deleted records
     stage.redis.master.restart()
 
 

@@ -115,9 +115,9 @@ class Stage:
         self.copies[store].append(Copy(data, since_s))
         return self.copies[store][-1]
 
-    def forget_copies(self) -> None:
-        for copies in self.copies.values():
-            copies.clear()
+    def forget_copies(self, *stores: str) -> None:
+        for store in stores:
+            self.copies[store].clear()
 
     def read_effects(self) -> dict[str, list[int]]:
         """Return the orders that have had each effect, in the order in which it was stored."""
