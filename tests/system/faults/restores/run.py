@@ -18,7 +18,7 @@ from tests.system.faults.versions import TODAY, Version
 log = logging.getLogger(__name__)
 
 CATCH_UP_S = 75.0
-"""After so long, all sessions and locks have ended, and a backlog is worked off."""
+"""After so long, all sessions and locks have ended."""
 LAST_ORDER_S = 5.0
 """A run that has failed waits only so long for the orders that are under way."""
 NEW_ORDERS = 12
@@ -74,7 +74,10 @@ def cause_fault(stage: Stage, name: str, dice: Random, catch_up_s: float) -> boo
 
 
 def catch_up(stage: Stage, name: str, timeout_s: float, new_orders: int = NEW_ORDERS) -> bool:
-    """Wait until all orders so far and some new ones have their effects. Note in the history if they do not."""
+    """Wait until all orders so far and some new ones have their effects. Note in the history if they do not.
+
+    The timeout counts from the last progress, because the backlog after an old copy grows with the length of the run.
+    """
     began_s = time.monotonic()
     first_order = stage.number_next_order()
     while True:
@@ -84,14 +87,22 @@ def catch_up(stage: Stage, name: str, timeout_s: float, new_orders: int = NEW_OR
         awaited = sorted(order for order in ending.kept_orders if order >= first_order)[:new_orders]
         last_order = max(awaited or ending.kept_orders, default=first_order)
         missing = sorted((order, effect) for effect, order in find_missing(ending) if order <= last_order)
-        waited_s = time.monotonic() - began_s
         if len(awaited) == new_orders and not missing:
-            log.info("caught up in %.1f s", waited_s)
-            stage.history.add("catch-up", "ok", name=name, seconds=waited_s)
+            log.info("caught up in %.1f s", time.monotonic() - began_s)
+            stage.history.add("catch-up", "ok", name=name)
             return True
-        if waited_s > timeout_s:
+        if time.monotonic() > find_last_progress_s(ending, began_s, last_order) + timeout_s:
             stage.history.add("catch-up", "fail", name=name, count=len(missing), example=missing[:3])
             return False
+
+
+def find_last_progress_s(ending: Ending, began_s: float, last_order: int) -> float:
+    """Return when a group has last read an awaited record. To read it once more since `began_s` is no progress."""
+    first_read_s: dict[tuple[str, int], float] = {}
+    for read in ending.select("read", "ok"):
+        if read["at"] > began_s and read["order"] <= last_order:
+            first_read_s.setdefault((read["event"], read["order"]), read["at"])
+    return max(first_read_s.values(), default=began_s)
 
 
 def read_ending(stage: Stage) -> Ending:

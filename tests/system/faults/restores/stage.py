@@ -23,6 +23,7 @@ from tests.system.faults.versions import TODAY, Version
 
 MAIN = "tests.system.faults.restores.main"
 PROCESSES = 2
+COPIES_MAX = 10
 COMMAND_S = 120.0
 DRAIN_S = 60.0
 LISTED_S = 45.0
@@ -113,6 +114,7 @@ class Stage:
         since_s = time.monotonic()
         data = self.redis.take_snapshot() if store == "redis" else self.databases[store].dump()
         self.copies[store].append(Copy(data, since_s))
+        del self.copies[store][:-COPIES_MAX]
         return self.copies[store][-1]
 
     def forget_copies(self, *stores: str) -> None:
