@@ -34,8 +34,8 @@ LIST_ON_SQLITE = "SELECT name, true FROM sqlite_master WHERE name IN (?, ?)"
 LACK_MESSAGES = ("no such table", "does not exist", "permission denied")
 LACK_CODES = ("42P01", "42501")
 """The codes of PostgreSQL for the same errors, whose messages it may translate."""
-REASON = "its database lacks {tables}, so events flow, but nothing is repaired if Redis or the database is restored"
-FORBIDDEN_REASON = "its role may not use {tables}, so events flow, but nothing is repaired after a restore"
+REASON = "its database lacks {tables}, so events flow, but are not safe from a restore"
+FORBIDDEN_REASON = "its role may not use {tables}, so events flow, but are not safe from a restore"
 MIGRATE = (
     "With outbox_tables(…) in your models, run `alembic revision --autogenerate` and `alembic upgrade head`, Django's"
     " `makemigrations` and `migrate`, or `metadata.create_all(engine)`. No restart is needed."
