@@ -23,7 +23,7 @@ type State = Literal["usable", "missing", "forbidden", "no_tables"]
 CHECK_S = 5.0
 """How long the answer holds that a table cannot be used."""
 SERVED_TABLES: dict[Name, str] = {"redbroker_sent": "redbroker_outbox", "redbroker_groups": "redbroker_inbox"}
-"""Without the table that it serves, nobody misses an added table: the application chooses tenants, or has no tables."""
+"""An added table is not reported without the one that it serves: the application chooses tenants, or has no tables."""
 LIST_ON_POSTGRESQL = """SELECT CAST(relname AS text),
         has_table_privilege(pg_class.oid, 'SELECT') AND has_table_privilege(pg_class.oid, 'INSERT')
         AND has_table_privilege(pg_class.oid, 'UPDATE') AND has_table_privilege(pg_class.oid, 'DELETE')
