@@ -50,7 +50,7 @@ class Database(ABC):
         """They are called, in any thread, when there is a sign that the database may have been replaced."""
 
     def note_doubt(self) -> None:
-        """Tell the groups of an inbox to look whether their database has gone back."""
+        """Make the groups of an inbox look whether their database has gone back."""
         for listener in self.doubt_listeners.copy():
             listener()
 

@@ -65,7 +65,7 @@ COPY = (
 )
 WAITS = "its database has gone back, and it returns to there when its other members have left"
 WAITS_FIX = "Restart the members that have not noticed it, such as those of an earlier version."
-RESTORED_FIX = "If nobody has restored the database, look for a failover. Effects outside of it may happen twice."
+RESTORED_FIX = "If the database was not restored, look for a failover. Effects outside of it may happen twice."
 GAP_FIX = "If a backup of Redis or their sender still has these records, send them again."
 
 

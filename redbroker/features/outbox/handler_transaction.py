@@ -187,7 +187,7 @@ class TransactionalHandler:
             insert_marks(self._database.schema, connection, new_marks, self._inbox._keep_ms, is_shared=True)
 
     def _note_commit(self, marks: Sequence[Mark], new_marks: Sequence[Mark]) -> None:
-        """Tell the guard of the commit, and count the events that were known. A call that has failed is repeated."""
+        """Report the commit to the guard, and count the events that were known. A call that has failed is repeated."""
         if guard := CURRENT_GUARD.get():
             guard.note_commit(marks, new_marks)
         new_events = {id(mark.event) for mark in new_marks}

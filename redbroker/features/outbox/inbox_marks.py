@@ -1,4 +1,4 @@
-"""Marks events as handled: one statement inserts the rows of one or many into the inbox, and tells which are new."""
+"""Marks events as handled: one statement inserts the rows of one or many into the inbox, and shows which are new."""
 
 import functools
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Tells a group that has gone back with its database which records it has already given up.
+"""Finds the records that a group had given up before it went back with its database.
 
 The inbox has no row for a dead letter. Without this, its handler would run again, and it would be stored twice.
 """
