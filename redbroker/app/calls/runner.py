@@ -19,10 +19,6 @@ from redbroker.engine.reports.service_reports import Flow
 ENDED_UNASKED = "An internal task has ended or was cancelled, although the app does not stop."
 
 
-class StartAgainError(Exception):
-    """Ends a runner that a new one must replace at once. That is no failure, and is not logged."""
-
-
 class Runner(ABC):
     """Runs a subscription, the worker of a queue, or all streams of an app. It runs once.
 

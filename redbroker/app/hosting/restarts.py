@@ -7,10 +7,9 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import LATE_CALLS_MAX
-from redbroker.app.calls.runner import Runner, StartAgainError
 from redbroker.app.calls.threads import Threads
 from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
@@ -19,6 +18,9 @@ from redbroker.base.error_text import LoggedTracebacks, format_error
 from redbroker.base.progress import RERUN_CAUSES, DueStep, RerunCause
 from redbroker.base.tracebacks import release_frames
 from redbroker.base.troubles import Troubles
+
+if TYPE_CHECKING:
+    from redbroker.app.calls.runner import Runner
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +32,10 @@ JOINING = ("joining", "rebalancing")
 POSITIONS_S = 1.0
 """A stop waits up to so long for runners that have just begun to find their first positions."""
 POSITIONS_POLL_S = 0.01
+
+
+class StartAgainError(Exception):
+    """Ends a runner that a new one must replace at once. That is no failure, and is not logged."""
 
 
 class RestartableRunner:

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.calls.runner import StartAgainError
+from redbroker.app.hosting.restarts import StartAgainError
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
