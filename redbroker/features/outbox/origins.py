@@ -49,8 +49,8 @@ def add_origin(event: Event, settings: Settings) -> Event:
 
 def parse_storage_id(event: Event) -> str:
     """Return the id of the storage with which an event was added, or `NO_STORAGE_ID`."""
-    storage_id: str = json.loads(event.details).get("storage", NO_STORAGE_ID)
-    return storage_id
+    _, is_found, rest = event.details.rpartition('"storage": "')  # as `match_storages` does, and faster than JSON
+    return rest.partition('"')[0] if is_found else NO_STORAGE_ID
 
 
 def make_storage_id(settings: Settings) -> str:

@@ -45,7 +45,6 @@ class DrawnService:
             for number, fault in self.faults.items()
             if self.failures_left[number] == ALWAYS and fault != "lost reply"
         }
-        self.loses_reply = False
 
     def start(self, *, keep_order: bool) -> RedBroker:
         app = RedBroker()
@@ -73,6 +72,7 @@ class DrawnService:
 
     def work(self, db: Session, numbers: list[int], ctx: BatchContext) -> list[str]:
         assert len(set(numbers)) == len(numbers) > 0
+        faults = set()
         for number, record in zip(numbers, ctx.records, strict=True):
             self.failures_left[number] -= 1
             fault = self.faults[number] if self.failures_left[number] >= 0 else None
@@ -87,8 +87,9 @@ class DrawnService:
                 raise ValueError
             if fault == "fail":
                 record.fail(ValueError())
-            if fault in ("commit", "lost reply"):
-                self.break_commit(db.connection(), is_committed=fault == "lost reply")
+            faults.add(fault)
+        if faults & {"commit", "lost reply"}:
+            self.break_commit(db.connection(), is_committed="commit" not in faults)
         return [f"result {number}" for number in numbers]
 
     def break_commit(self, connection: sa.Connection, *, is_committed: bool) -> None:
@@ -96,7 +97,7 @@ class DrawnService:
             connection.connection.commit() if is_committed else connection.connection.rollback()
             raise ValueError
 
-        sa.event.listen(connection, "commit", refuse, insert=not is_committed)  # a refusal comes first
+        sa.event.listen(connection, "commit", refuse)
 
 
 @pytest.mark.parametrize(
