@@ -26,6 +26,7 @@ from redbroker.features.outbox.inbox_cleaner import ROWS_MAX
 from tests.admin.renaming.test_moving import rename
 from tests.features.outbox.virtual_table import VirtualTable
 from tests.support.command import own_process
+from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import column
 from tests.support.outbox_tenants import create_tables
 from tests.support.servers import Server
@@ -353,6 +354,39 @@ async def test_a_failed_record_of_a_batch_is_retried_with_or_without_a_savepoint
     assert not count_warnings(caplog, "inbox")
     if has_savepoint and failure in ("raise", "fail"):  # it has undone the record, so the others are committed at once
         assert calls == [[1, 2, 3], [2]]
+
+
+DJANGO_BATCHES = """
+from redbroker import BatchContext
+
+app = RedBroker()
+inbox = app.inbox("default")
+orders = app.topic("orders", key=str, value=int, partitions=1)
+logging.disable()
+
+@orders.subscribe(group="billing", batch=4, batch_wait="1s")
+def bill(numbers: list[int], ctx: BatchContext) -> None:
+    print(numbers)
+    with transaction.atomic():
+        for number, record in zip(numbers, ctx.records):
+            with record, transaction.atomic() if number == 1 else contextlib.nullcontext():
+                if inbox.is_new(connection, record):
+                    connection.cursor().execute("INSERT INTO invoices (number) VALUES (%s)", [number])
+                    assert number not in (1, 3) or record.attempt > 1
+
+with app.test() as t:
+    for number in range(4):
+        t.send(orders, number, key=str(number))
+    t.advance(10)
+    assert len(t.failures) == 2
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("driver", ["pysqlite"])
+def test_with_django_a_failed_record_of_a_batch_is_retried(url: sa.URL, engine: sa.Engine) -> None:
+    assert run_django(url, DJANGO_BATCHES).startswith("[0, 1, 2, 3]\n[0]\n[2]\n")
+    assert sorted(column(engine, "SELECT number FROM invoices")) == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize("driver", ["pysqlite"])
