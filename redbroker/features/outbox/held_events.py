@@ -1,7 +1,7 @@
 """Holds back the events that a batch sends, so that one statement inserts them all.
 
-Nobody can tell the difference until a statement begins a savepoint, or uses the outbox itself. So the events are
-inserted before the first such statement, and no later ones are held.
+That makes no difference until a statement begins a savepoint, or uses the outbox itself. So the events are inserted
+before the first such statement, and no later ones are held.
 """
 
 from collections.abc import Callable, Sequence
