@@ -70,15 +70,17 @@ class LossReports:
         line = Line(log, logging.ERROR, "%s. Fix: %s", OLDER_LOSS_REASON.format(topics=topic), OLDER_LOSS_REMEDY)
         self._note(OLDER_LOSS_KEY, line, reason, OLDER_LOSS_REMEDY, count=0)
 
-    def note_failed_check(self, error: Exception) -> None:
-        """Report that events wait for a check. It is only listed, because the outage itself is logged."""
+    def note_failed_check(self, error: Exception, waited_s: float) -> None:
+        """Report that events wait for a check. It is logged only when a send would have timed out."""
         self._sender.troubles.note(
             FAILED_CHECK_KEY,
             "stopped",
-            line=None,
+            Line(log, logging.ERROR, "Events stay in the outbox, and are sent later: %s", error),
             reason=f"it cannot check what Redis has of its events: {error}",
             remedy="It continues by itself when Redis responds.",
             count=0,
+            quiet_s=self._sender.config.delivery_timeout_ms / 1000,
+            waited_s=waited_s,
             ends_in_s=FAILED_CHECK_S,
         )
 

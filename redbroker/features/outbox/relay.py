@@ -190,6 +190,7 @@ class Relay(Runner):
     def _read_again(self) -> None:
         """Read the rows of a topic that has waited for its check."""
         self._reader.expect_old_rows()
+        self._wakeups.note_retry()  # no notification announces these rows
         self._wakeups.wake()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:

@@ -107,7 +107,7 @@ class PinnedQueue(PartitionQueue):
         self._failure = self._failure or error
 
     def _note_stored(self, batch_number: int, record_count: int, appended: Appended) -> None:
-        """Do nothing, so that no error tells the user to repair what the relay repairs."""
+        """Do nothing, so that no error asks the user to repair what the relay repairs."""
 
 
 class PinnedDelayedQueue(PinnedQueue, DelayedQueue):

@@ -143,12 +143,13 @@ class Repairs:
             if not names:
                 return
             await self._load_runs()
+            began_s = time.monotonic()
             try:
                 await self._sender.engine.topics.refresh()
                 for name in sorted(names):
                     await self._check_topic(name)
             except KafkaError as error:
-                self._reports.note_failed_check(error)
+                self._reports.note_failed_check(error, waited_s=time.monotonic() - began_s)
             else:
                 self._reports.end_failed_check()
 
