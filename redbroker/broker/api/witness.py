@@ -53,7 +53,7 @@ async def witness(request: Any, ctx: RequestContext) -> Any:
         keys = MetaKeys(engine.settings.key_prefix)
         return API.Response(cluster_id=await load_or_create_cluster_id(engine.storage, keys, engine.settings))
     ctx.require(Permission.WRITE_TOPIC, request.topic)
-    witnesses = RedisWitnesses(engine)
+    witnesses = RedisWitnesses(engine.storage, engine.settings, engine.log.partitions, engine.durability)
     if request.partition < 0:
         return API.Response(number=int(await witnesses.witness_topic(request.topic, request.topic_id)))
     if min(request.leader_epoch, request.writer, request.number) < 0 or request.number > NUMBER_MAX:

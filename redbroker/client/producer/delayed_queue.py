@@ -11,7 +11,7 @@ The queue waits, retries, expires and flushes as that of ordinary records does. 
 
 import asyncio
 import secrets
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.errors import Aborted, ProducerRecord
@@ -193,4 +193,5 @@ def create_queue(state: ProducerState, topic: Topic, partition: int) -> DelayedQ
     """Create the queue for the delayed events of one partition."""
     if isinstance(state, TransactionState):
         return TransactionalDelayedQueue(state, topic, partition)
-    return DelayedQueue(state, topic, partition)
+    queue_class = cast("type[DelayedQueue]", state.delayed_queue_class or DelayedQueue)
+    return queue_class(state, topic, partition)

@@ -39,7 +39,6 @@ from weakref import WeakValueDictionary
 from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import RECORD_ERRORS, REFUSALS, ErrorCode, KafkaError, NotStoredError
-from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.base.progress import STALLED_S, DueStep
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
 from redbroker.client.clock import Clock
@@ -55,7 +54,6 @@ from redbroker.engine.log.log import Append, Appended
 from redbroker.wire.records import HEADER_BYTES
 
 if TYPE_CHECKING:
-    from redbroker.client.producer.delayed_queue import DelayedQueue
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
@@ -122,6 +120,8 @@ class ProducerState:
     """
 
     transactional = False
+    delayed_queue_class: type[PartitionQueue] | None = None
+    """If set, this subclass of `DelayedQueue` gets the delayed events."""
 
     def __init__(self, engine: ClientEngine, config: ProducerConfig, pool: BufferPool, clock: Clock) -> None:
         self.engine = engine
@@ -153,12 +153,6 @@ class ProducerState:
     def create_queue(self, topic: Topic, partition: int) -> PartitionQueue:
         """Create the queue of one partition."""
         return PartitionQueue(self, topic, partition)
-
-    def create_delayed_queue(self, topic: Topic, partition: int) -> DelayedQueue:
-        """Create the queue for the delayed events of one partition. The first call imports the code for them."""
-        with IMPORT_LOCK:
-            from redbroker.client.producer.delayed_queue import create_queue
-        return create_queue(self, topic, partition)
 
     def note_failed_record(self, error: KafkaError) -> None:
         """Do nothing. It is called when a record has failed for good, so that a transaction can fail with it."""

@@ -12,6 +12,7 @@ from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
 from redbroker.base.durations import StartTime
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.delivery import WHOLE_BATCH, BatchResult, Delivery
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
@@ -99,7 +100,9 @@ class TopicQueues:
     def _find_delayed_queue(self, partition: int) -> DelayedQueue:
         """Return the queue for the delayed events of a partition. It is created if there is none."""
         if partition not in self._delayed_queues:
-            self._delayed_queues[partition] = self._state.create_delayed_queue(self.topic, partition)
+            with IMPORT_LOCK:
+                from redbroker.client.producer.delayed_queue import create_queue
+            self._delayed_queues[partition] = create_queue(self._state, self.topic, partition)
         return self._delayed_queues[partition]
 
     def _require_queue(self, partition: Any, key: Any, value: Any, headers: EncodedHeaders) -> PartitionQueue:

@@ -18,8 +18,11 @@ from redbroker.engine.scripts import script
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from redbroker.engine import Engine
+    from redbroker.engine.log.partitions import Partitions
+    from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
     from redbroker.wire.records import Buffer
 
 UNKNOWN = -1
@@ -70,31 +73,33 @@ class RedisWitnesses:
 
     is_supported = True
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-        self._keys = MetaKeys(engine.settings.key_prefix)
+    def __init__(self, storage: Storage, settings: Settings, partitions: Partitions, durability: Durability) -> None:
+        self._storage = storage
+        self._settings = settings
+        self._partitions = partitions
+        self._durability = durability
+        self._keys = MetaKeys(settings.key_prefix)
 
     async def load_cluster_id(self) -> str:
-        if self._engine.settings.cluster_id:
-            return self._engine.settings.cluster_id
-        stored_id: bytes | None = await self._engine.storage.call(self._keys.cluster, "GET", self._keys.cluster)
+        if self._settings.cluster_id:
+            return self._settings.cluster_id
+        stored_id: bytes | None = await self._storage.call(self._keys.cluster, "GET", self._keys.cluster)
         return (stored_id or b"").decode()
 
     async def witness_topic(self, name: str, topic_id: UUID) -> bool:
         keys = (self._keys.topics, self._keys.witnessed)
-        return bool(await self._engine.storage.run(script("witness_topic"), keys, (name, topic_id.hex)))
+        return bool(await self._storage.run(script("witness_topic"), keys, (name, topic_id.hex)))
 
     async def witness_partition(self, topic: Topic, partition: int, epoch: int, writer: int, number: int) -> int:
-        storage = self._engine.storage
-        target = self._engine.log.partitions.get(topic, partition)
+        target = self._partitions.get(topic, partition)
         keys = (target.keys.state,)
         args = (topic.hex, epoch, f"{writer:016x}", number)
         if not number:
-            return int(await storage.run(script("witness_partition"), keys, args))
+            return int(await self._storage.run(script("witness_partition"), keys, args))
         # It waits for the same copies as the records, so that no failover takes it and leaves them.
-        replicas = self._engine.durability.required_copies(topic, target.slot) - 1
-        timeout_ms = self._engine.settings.storage_timeout_ms
-        stored_number, acked = await storage.run_acked(
+        replicas = self._durability.required_copies(topic, target.slot) - 1
+        timeout_ms = self._settings.storage_timeout_ms
+        stored_number, acked = await self._storage.run_acked(
             script("witness_partition"), keys, args, replicas=replicas, timeout_ms=timeout_ms
         )
         if acked < replicas:

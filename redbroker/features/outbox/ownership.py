@@ -280,5 +280,5 @@ async def load_cluster(engine: ClientEngine) -> Cluster:
 def create_witnesses(engine: ClientEngine) -> Witnesses:
     """Return the witnesses of the cluster that an engine reaches."""
     if isinstance(engine, Engine):
-        return redis_witnesses.RedisWitnesses(engine)
+        return redis_witnesses.RedisWitnesses(engine.storage, engine.settings, engine.log.partitions, engine.durability)
     return remote_witnesses.RemoteWitnesses(cast("RemoteEngine", engine).brokers)

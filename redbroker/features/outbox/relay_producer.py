@@ -60,9 +60,6 @@ class PinnedState(ProducerState):
     def create_queue(self, topic: Topic, partition: int) -> PartitionQueue:
         return PinnedQueue(self, topic, partition)
 
-    def create_delayed_queue(self, topic: Topic, partition: int) -> DelayedQueue:
-        return PinnedDelayedQueue(self, topic, partition)
-
 
 class PinnedQueue(PartitionQueue):
     """The records of one partition."""
@@ -192,6 +189,7 @@ class RelayProducer(Producer):
 
     def _create_state(self) -> ProducerState:
         state = PinnedState(self._engine, self.config, self._pool, self._connection.clock)
+        state.delayed_queue_class = PinnedDelayedQueue
         state.checks = self._checks
         state.witnesses = self._witnesses
         state.event_writer = self._event_writer
