@@ -58,6 +58,8 @@ class AddedTable:
         self._clock = clock
         self._is_usable = False
         self._checked_s = -math.inf
+        self.lacks_served_table = False
+        """Whether `check` has last found neither this table nor the one that it serves."""
 
     @property
     def is_usable(self) -> bool:
@@ -73,6 +75,7 @@ class AddedTable:
             state = await statements.call(self._read_state)
             self._checked_s = self._clock()
             self._is_usable = state == "usable"
+            self.lacks_served_table = state == "no_tables"
             self._report(state)
         return self._is_usable
 

@@ -40,6 +40,7 @@ STORE_S = 5.0
 RETRY_S = 1.0
 LOOKS_S = (1.0, 3.0, 7.0, 15.0, 31.0)
 """When the database is checked after the last commit, or after a doubt. The looks then end, so that it can sleep."""
+NO_TABLES = "The database has no table redbroker_inbox. Fix: finish its restore, or create the tables."
 
 
 @dataclass(eq=False)
@@ -300,10 +301,9 @@ class GroupWatch:
     async def _identify(self) -> bool:
         """Find the id of the database, and leave if the group has another one. Return whether it can be watched."""
         while self._database_id is None and not self._has_many_databases and not self.is_leaving:
-            if not await self._rows.has_table():
-                return False
-            comparison = await self._return.compare()
+            comparison = await self._return.compare() if await self._rows.has_table() else None
             if comparison is None:
+                self._require_tables()
                 return False
             if comparison.owner_id not in (None, comparison.stored.database_id):
                 self._leave()
@@ -336,12 +336,18 @@ class GroupWatch:
 
     def _begin_without_table(self) -> bool:
         """Forget all checkpoints, because their table is gone. Return False."""
+        self._require_tables()
         self._database_id = None
         for watched in self._partitions.values():
             watched.seal = None
             watched.proof.clear()
             watched.witnesses.clear()
         return False
+
+    def _require_tables(self) -> None:
+        """Raise LookupError if the inbox is gone, too, as during a restore. Only the seals can show that afterwards."""
+        if self._rows.table.lacks_served_table and any(watched.seal for watched in self._partitions.values()):
+            raise LookupError(NO_TABLES)
 
     def _leave(self) -> None:
         if self.is_leaving:

@@ -160,6 +160,27 @@ async def test_old_tables_work_and_a_migration_needs_no_restart(
         await books.wait_for(range(15))
 
 
+async def test_a_database_without_any_tables_is_not_taken_for_one_with_old_tables(
+    valkey: Server, books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(added_tables, "CHECK_S", 0)
+    billing = Billing(valkey.url, books.engine, partitions=1, retry=Retry(backoff="fixed", backoff_s=0.05))
+    async with billing.app:
+        await billing.send(range(5))
+        await billing.wait_for_commits(5)
+        backup = books.save()
+        await billing.send(range(5, 10))
+        await billing.wait_for_commits(10)
+        for table in ("redbroker_inbox", "redbroker_groups"):  # as a restore begins
+            books.run(f"DROP TABLE {table}")
+        await billing.send(range(10, 15))
+        await asyncio.sleep(0.5)
+    async with billing.app:  # both the running member and a new one must keep the seal
+        await asyncio.sleep(1)
+        books.restore(backup)
+        await books.wait_for(range(15))
+
+
 async def test_a_hook_may_choose_the_database_of_a_tenant(
     valkey: Server, books: Books, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
