@@ -61,6 +61,15 @@ class Declarations:
         """Whether a stream or a table is declared."""
         return self.streams is not None and self.streams.node_count > 0
 
+    def choose_inboxes(self) -> None:
+        """Give each subscription without `inbox=` the inbox whose `is_new` it may call, if all share one database."""
+        if len({inbox._database.source for inbox in self.inboxes}) != 1:
+            return
+        most_forgetful = min(self.inboxes, key=lambda inbox: inbox._keep_ms)
+        for subscription in self.subscriptions:
+            if subscription.options["inbox"] is None and not subscription.options["exactly_once"]:
+                subscription.inbox = most_forgetful
+
     def add_topic(self, topic: TypedTopic[Any, Any]) -> None:
         """Add a topic, also while the app runs. Raises ValueError if its name is declared already."""
         name = topic.name

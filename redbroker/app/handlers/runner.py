@@ -113,7 +113,7 @@ class SubscriptionRunner(Runner):
         self.consumer = consumer
         super().__init__(consumer)
         self._run_task: asyncio.Task[Any] | None = None
-        inbox = subscription.options["inbox"]
+        inbox = subscription.inbox
         self._database_watch = None
         # The Redis of a test is always new, and its database may be within a transaction that only the test sees.
         if inbox is not None and not instance.under_test:

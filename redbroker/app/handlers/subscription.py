@@ -94,6 +94,10 @@ class Subscription:
         """The other groups with which the app reads the topic, and their former names."""
         self.handler = handler
         self.options = options
+        self.inbox = options["inbox"]
+        """The inbox whose database the group follows if it `uses_inbox`. See `Declarations.choose_inboxes`."""
+        self.uses_inbox = self.inbox is not None
+        """Without the option, this turns true when the handler calls `is_new`, or a commit shows that it has."""
         self.settings = settings
         self.timeout_s = parse_time_limit_s(options["timeout_s"])
         self.drain_s = parse_wait_s("drain_s", options["drain_s"])

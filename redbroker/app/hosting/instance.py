@@ -689,6 +689,7 @@ class Instance:
         sender = self._sender
         redelivery_lock = asyncio.Lock()
         consumer_settings = declared.config.explicit_settings_for(ConsumerConfig)
+        declared.choose_inboxes()
         factories: list[Callable[[], Runner]] = []
         for subscription in declared.subscriptions:
             from redbroker.app.handlers.runner import SubscriptionRunner

@@ -4,7 +4,8 @@
     a commit   ──► first stores a checkpoint, if the database has the last one and all rows since: `checkpoints.py`
     no traffic ──► a few looks after the last commit, and after any statement of ours has failed
 
-If one of these fails, the member leaves, and `group_return.py` decides what follows.
+If one of these fails, the member leaves, and `group_return.py` decides what follows. A handler that calls `is_new`
+has its own transactions, which are neither guarded nor a proof. Its group runs no statement until it has called that.
 """
 
 import asyncio
@@ -98,7 +99,8 @@ class GroupWatch:
             loop.call_soon_threadsafe(lambda: self._plan_looks(kept_s=self._look_times_s[:1]))
 
         async with self._rows.use(), contextlib.AsyncExitStack() as stack:
-            await self._return.prepare()
+            if self._subscription.uses_inbox:
+                await self._return.prepare()
             for database in self._databases:
                 database.doubt_listeners.add(note_doubt)
                 stack.callback(database.doubt_listeners.discard, note_doubt)
@@ -151,6 +153,8 @@ class GroupWatch:
         """
         partition = TopicPartition(record.topic, record.partition)
         watched = self._watch(partition, record.offset)
+        if self._subscription.options["inbox"] is None:
+            return await self._call_unguarded(watched, run_handler)
         key = record.key if self._is_parallel else None
         while True:
             # Without an id, the table is gone, and a witness is only from a call that has ended after that.
@@ -173,6 +177,14 @@ class GroupWatch:
                 await self._stop_watching_tenants()
             finally:
                 self._note_committed(watched, key, guard)
+
+    async def _call_unguarded(self, watched: WatchedPartition, run_handler: Callable[[], Awaitable[Any]]) -> Any:
+        """Run a handler that opens its own transactions. Only the checkpoint of the previous owner is checked first."""
+        if watched.seal is not None and not watched.has_own_checkpoint:
+            await self._check()
+        if self.is_leaving:
+            await asyncio.Event().wait()
+        return await run_handler()
 
     def _note_committed(self, watched: WatchedPartition, key: object, guard: TransactionGuard) -> None:
         for row in guard.committed_rows:
@@ -280,6 +292,7 @@ class GroupWatch:
             commit = self._consumer.commits.start_commits.get(partition)
             seal = None if commit is None else parse_seal(commit.metadata)
             self._partitions[partition] = WatchedPartition(seal, first_offset=offset)
+            self._subscription.uses_inbox |= seal is not None
         return self._partitions[partition]
 
     def _choose_seal(self, partition: TopicPartition, watched: WatchedPartition) -> Seal:
@@ -300,6 +313,8 @@ class GroupWatch:
 
     async def _identify(self) -> bool:
         """Find the id of the database, and leave if the group has another one. Return whether it can be watched."""
+        if not self._subscription.uses_inbox:
+            return False
         while self._database_id is None and not self._has_many_databases and not self.is_leaving:
             comparison = await self._return.compare() if await self._rows.has_table() else None
             if comparison is None:

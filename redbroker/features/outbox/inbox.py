@@ -87,7 +87,7 @@ class Inbox:
         """
         if _has_option_inbox(of):
             raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
-        self._check_results(of)
+        self._note_caller(of)
         result: Any
         if isinstance(of, BatchRecord) and of._put_off_behind_failure():
             result = self._database.call_in_transaction(db, lambda _: False)
@@ -222,17 +222,18 @@ class Inbox:
             ' inbox_skipped. To handle them again on purpose, use app.inbox(…, replay="a name").',
         )
 
-    def _check_results(self, event: Context | BatchRecord | Job) -> None:
-        """Raise RuntimeError if the results of the handler that calls `is_new` are stored only after its commit."""
+    def _note_caller(self, event: Context | BatchRecord | Job) -> None:
+        """Note that a handler calls `is_new`. Raise RuntimeError if its results are stored only after its commit."""
         if not isinstance(event, Context | BatchRecord):
             return
         topic_and_group = (event._topic, _get_group(event))
         for subscription in self._declared.subscriptions:
-            options = subscription.options
-            sends_after_commit = options["to"] is not None or options["exactly_once"]
-            if sends_after_commit and (subscription.topic.name, subscription.group) == topic_and_group:
+            if (subscription.topic.name, subscription.group) != topic_and_group:
+                continue
+            if subscription.options["to"] is not None or subscription.options["exactly_once"]:
                 mistake, fix = _describe_late_sends(event)
                 raise RuntimeError(f"With to= or exactly_once=: {mistake}. Fix: {fix}")
+            subscription.uses_inbox = True
 
     def _watch_sends(self, call: HandlerCall, event: Context | BatchRecord | Job) -> None:
         """From now on, report each send of a call, because it has committed the row of its event."""

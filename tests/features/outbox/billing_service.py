@@ -70,13 +70,23 @@ class Billing:
         self.bad: set[int] = set()
         self.calls: list[int] = []
         self.inbox = self.app.inbox(engine, keep=keep)
-        self.orders.subscribe(inbox=self.inbox, **options)(self.book_all if "batch" in options else self.book)
+        self.engine = engine
+        if options.pop("calls_is_new", False):
+            self.orders.subscribe(**options)(self.book_with_is_new)
+        else:
+            self.orders.subscribe(inbox=self.inbox, **options)(self.book_all if "batch" in options else self.book)
 
     def book(self, number: int, ctx: Any) -> None:
         self.calls.append(number)
         if number in self.bad:
             raise LookupError(number)
         ctx.db.execute(BOOKINGS.insert(), {"number": number})
+
+    def book_with_is_new(self, number: int, ctx: Any) -> None:
+        self.calls.append(number)
+        with self.engine.begin() as db:
+            if self.inbox.is_new(db, ctx):
+                db.execute(BOOKINGS.insert(), {"number": number})
 
     def book_all(self, numbers: list[int], ctx: BatchContext) -> None:
         for number in numbers:

@@ -90,7 +90,7 @@ async def test_two_tables_share_one_problem_and_one_line(engine: sa.Engine, capl
     assert caplog.text.count("has old tables") == 1
 
 
-async def test_a_role_without_permission_is_told_to_grant(engine: sa.Engine, url: sa.URL) -> None:
+async def test_a_role_without_permission_is_asked_to_grant(engine: sa.Engine, url: sa.URL) -> None:
     role = f"role_{url.database}"
     run(engine, CREATE, f"CREATE ROLE {role} LOGIN", f"GRANT SELECT ON redbroker_outbox, redbroker_sent TO {role}")
     limited = sa.create_engine(url.set(username=role), poolclass=sa.NullPool)

@@ -97,8 +97,8 @@ class FinishedRetries:
 
     async def _limit_to_forgotten(self, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """With an inbox, lower each offset to the first retry that it remembers, and whose original may be stored."""
-        inbox = self._subscription.options["inbox"]
-        if inbox is None or not offsets:
+        inbox = self._subscription.inbox
+        if inbox is None or not self._subscription.uses_inbox or not offsets:
             return {}
         keep_ms = inbox._keep_ms
         topic = self._engine.topics.get(self._subscription.topic.name)
