@@ -202,8 +202,9 @@ def with_max_timestamp(batch: Buffer, max_ms: int, timestamp_type: int = 0) -> b
 
 
 def with_producer(batch: Buffer, producer_id: int, epoch: int, base_sequence: int) -> bytes:
-    """Return a copy of the batch with this producer, and without a transaction."""
+    """Return a copy of the batch with this producer, and without a transaction or a leader epoch."""
     changed = bytearray(batch)
+    struct.pack_into(">i", changed, LENGTH_END, -1)  # a stored batch can be pinned to an epoch of its partition
     (attributes,) = struct.unpack_from(">h", changed, ATTRIBUTES_AT)
     struct.pack_into(">h", changed, ATTRIBUTES_AT, attributes & ~TRANSACTIONAL)
     struct.pack_into(">qhi", changed, PRODUCER_AT, producer_id, epoch, base_sequence)
