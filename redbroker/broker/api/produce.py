@@ -36,6 +36,7 @@ from redbroker.broker.requests.topic_lookup import (
 from redbroker.broker.requests.transactional_appends import enter_transaction, retry_outdated_appends
 from redbroker.broker.session import CloseConnection
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.log.witnesses import copy_pin
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
@@ -330,7 +331,7 @@ def convert_batch(append: Append, now_ms: int) -> Append:
             batch = with_max_timestamp(batch, largest_ms)
     if topic.codec is not None and topic.codec != header.codec:
         current_header = read_header(batch)  # the timestamps may have changed above
-        batch = recompress(
+        recompressed = recompress(
             batch,
             current_header,
             topic.codec,
@@ -338,6 +339,7 @@ def convert_batch(append: Append, now_ms: int) -> Append:
             bytes_max=topic.max_message_bytes,
             topic=topic.name,
         )
+        batch = copy_pin(batch, recompressed)
     if batch is append.batch:
         return append
     return append._replace(batch=batch, header=read_header(batch))
