@@ -37,7 +37,7 @@ async def send_undeclared_rows(
         return False
     sent_before_count = dispatcher.sent_count
     key_hashes = [key_hash for key_hash, _ in taken]
-    await repairs.check(topic for _, topic in taken)
+    await repairs.check_on_standby(topic for _, topic in taken)
     rows = await repairs.read_open(read_rows(sql, ROWS_OF_KEYS, NOTHING_SKIPPED, key_hashes))
     await dispatcher.send(_keep_taken_keys(rows, set(key_hashes)), wait_s=None)
     await dispatcher.release_done_keys()

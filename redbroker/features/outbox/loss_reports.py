@@ -2,13 +2,10 @@
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.base.troubles import LASTING_S, OLDER_LOSS, RESENT, Line, Owner, TroubleKey
 from redbroker.base.units import format_count
-from redbroker.features.outbox.receipts import ALL, IN_LOG, Run
-from redbroker.features.outbox.sent_rows import Span
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -27,18 +24,6 @@ OLDER_LOSS_REASON = (
     "Redis has gone back further than the hour for which sent events are kept, so older ones of {topics} may be lost"
 )
 OLDER_LOSS_REMEDY = "Compare your database with those of the readers of these topics, and add the missing events again."
-
-
-def may_have_lost_older(spans: Iterable[Span], first_by_run: Mapping[Run, int]) -> bool:
-    """Return whether a loss begins before the oldest kept event of a partition, or of a writer of delayed ones."""
-    oldest_spans: dict[tuple[str, int, int], Span] = {}
-    for span in sorted(spans, key=lambda span: (span.run.epoch, span.first)):
-        oldest_spans.setdefault((span.run.topic_id, span.run.partition, span.run.writer), span)
-    for span in oldest_spans.values():
-        first_possible = ALL if span.run.writer == IN_LOG else 1
-        if span.run in first_by_run and max(first_by_run[span.run], first_possible) < span.first:
-            return True
-    return False
 
 
 class LossReports:

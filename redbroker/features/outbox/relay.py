@@ -284,7 +284,8 @@ class Relay(Runner):
         await self._dispatcher.wait(LAST_SENDS_S)
         with contextlib.suppress(Exception):  # the next relay sends these rows again
             await self._release_done_keys()
-            await self._repairs.store_clock()
+            if self._lock.is_held:
+                await self._repairs.hand_over()
 
     async def _poll(self) -> float:
         """Send the rows that are ready. If there are none, wait until there may be some."""

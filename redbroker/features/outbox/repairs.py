@@ -18,7 +18,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.producer.partition_queue import TOPIC_CHANGED
 from redbroker.features.outbox.database import Database, Statements
 from redbroker.features.outbox.kept_runs import KeptRuns
-from redbroker.features.outbox.loss_reports import LossReports, may_have_lost_older
+from redbroker.features.outbox.loss_reports import LossReports
 from redbroker.features.outbox.ownership import Ownership, create_witnesses
 from redbroker.features.outbox.reader import Row
 from redbroker.features.outbox.receipts import ALL, NO_EPOCH, CheckedTopic, Receipt, Run, find_first_lost
@@ -35,7 +35,7 @@ PARTITIONS_PER_S = 100
 """It looks at very many partitions less often."""
 RETRY_S = 0.25
 SILENT_S = 1.0
-"""How often it looks while a partition does not respond."""
+"""How often it looks while a partition does not respond, or expired rows are left."""
 
 type Place = tuple[str, int]
 """The name of a topic, and a partition."""
@@ -127,35 +127,23 @@ class Repairs:
         """Check the closed topics, and now and then look at all others. Return the seconds until the next call."""
         if not await self._is_keeping():
             return WATCH_S
-        if time.monotonic() >= self._next_look_s:
-            await self._look()
-        await self.check(self._closed)
+        if time.monotonic() < self._next_look_s:
+            await self._check(self._closed)
+        else:
+            doubtful_places = await self._look()
+            await self._check(self._closed)
+            await self._expire(doubtful_places)
         return RETRY_S if self._closed else max(0, self._next_look_s - time.monotonic())
 
-    async def check(self, names: Iterable[str]) -> None:
-        """Put back what these topics have lost, and open them. One stays closed if it is busy, or Redis fails."""
-        names = set(names)
-        if not names or not await self._is_keeping():
-            return
-        self._closed |= names
-        async with self._lock:
-            names -= self._list_busy_topics()
-            if not names:
-                return
-            await self._load_runs()
-            began_s = time.monotonic()
-            try:
-                await self._sender.engine.topics.refresh()
-                for name in sorted(names):
-                    await self._check_topic(name)
-            except KafkaError as error:
-                self._reports.note_failed_check(error, waited_s=time.monotonic() - began_s)
-            else:
-                self._reports.end_failed_check()
+    async def check_on_standby(self, names: Iterable[str]) -> None:
+        """Check topics to which this relay is about to send, although another one holds the lock."""
+        self._runs.forget()
+        await self._check(names)
 
-    async def store_clock(self) -> None:
-        """Store for how long Redis was seen to be whole, for the next relay."""
-        await self._runs.store_clock()
+    async def hand_over(self) -> None:
+        """Store what the next relay needs. The time since the last look counts, or a script would never expire rows."""
+        self._runs.advance_clock(step_max_s=WATCH_S)
+        await self._runs.store()
 
     async def close(self) -> None:
         """Close the producer. Events that it has not stored stay in the outbox."""
@@ -182,6 +170,27 @@ class Repairs:
                 self._closed.add(span.topic)
 
     # --- checking ------------------------------------------------------------------------------------------------
+
+    async def _check(self, names: Iterable[str]) -> None:
+        """Put back what these topics have lost, and open them. One stays closed if it is busy, or Redis fails."""
+        names = set(names)
+        if not names or not await self._is_keeping():
+            return
+        self._closed |= names
+        async with self._lock:
+            names -= self._list_busy_topics()
+            if not names:
+                return
+            await self._load_runs()
+            began_s = time.monotonic()
+            try:
+                await self._sender.engine.topics.refresh()
+                for name in sorted(names):
+                    await self._check_topic(name)
+            except KafkaError as error:
+                self._reports.note_failed_check(error, waited_s=time.monotonic() - began_s)
+            else:
+                self._reports.end_failed_check()
 
     async def _check_topic(self, name: str) -> None:
         """Put back what a topic has lost, and open it. Raises KafkaError."""
@@ -240,13 +249,12 @@ class Repairs:
 
     async def _repair(self, name: str, first_by_run: dict[Run, int]) -> None:
         """Put the lost events of a topic back into the outbox, and report that."""
-        spans = await self._runs.load_whole_spans(name)
         count = await self._rows.put_back(name, first_by_run)
-        self._runs.cut(name, first_by_run)
         if count:
             self._reports.note_repair(name, count)
-        if self._runs.has_expired_rows and may_have_lost_older(spans, first_by_run):
+        if any(first <= self._runs.get_span(name, run).last_expired for run, first in first_by_run.items()):
             self._reports.note_older_loss(name)
+        await self._runs.cut(name, first_by_run)
 
     async def _load_epochs(self, partitions: Sequence[tuple[Topic, int]]) -> list[int | KafkaError]:
         """Return the leader epoch of each partition, or a retriable error. After any other, it is `NO_EPOCH`."""
@@ -261,8 +269,8 @@ class Repairs:
 
     # --- looking -------------------------------------------------------------------------------------------------
 
-    async def _look(self) -> None:
-        """Close the topics whose leader epochs have changed, and let the events age that are whole."""
+    async def _look(self) -> set[Place]:
+        """Close the topics whose leader epochs have changed, and let time pass. Return the partitions in doubt."""
         async with self._lock:
             if self._runs.has_new_rows:
                 await self._load_runs()
@@ -273,13 +281,24 @@ class Repairs:
             self._next_look_s = time.monotonic() + (SILENT_S if is_waiting else interval_s)
             if places and not whole_places:
                 self._runs.stop_clock()
-                return
-            self._runs.advance_clock(step_max_s=2 * interval_s)
-            doubtful_places = places - whole_places
-            await self._runs.expire(
-                is_doubtful=lambda name, run: self.is_closed(name) or (name, run.partition) in doubtful_places,
-                is_current=lambda name, run: self.checked[name].is_current(run),
-            )
+            else:
+                self._runs.advance_clock(step_max_s=2 * interval_s)
+            return places - whole_places
+
+    async def _expire(self, doubtful_places: set[Place]) -> None:
+        """Delete the rows that are old enough, unless Redis may have lost them."""
+
+        def has_topic(name: str, run: Run) -> bool:
+            return name in self.checked and self.checked[name].has_topic_of(run)
+
+        def is_doubtful(name: str, run: Run) -> bool:
+            if name in self._closed or name not in self.checked or (name, run.partition) in doubtful_places:
+                return True
+            return has_topic(name, run) and run.partition not in self.checked[name].epochs
+
+        async with self._lock:
+            if not await self._runs.expire(is_doubtful, has_topic):
+                self._next_look_s = min(self._next_look_s, time.monotonic() + SILENT_S)
 
     def _list_watched_places(self) -> set[Place]:
         """Return the partitions that have kept events, or that did not respond when their topic was checked."""

@@ -1,14 +1,16 @@
 """The table redbroker_sent: the events that Redis has confirmed, in the order in which they were sent.
 
 A row is the row of the outbox, with its receipt in `run` and `run_position`. `whole_ms` is the time of its send on a
-clock that runs only while Redis is seen to be whole. The row 'whole' of redbroker_relay has that clock in `until_ms`.
+clock that runs only while Redis is seen to be whole. The row 'whole' of redbroker_relay has that clock in `until_ms`,
+and a `Summary` as JSON in `owner`.
 """
 
 import functools
+import itertools
 import json
 import random
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.features.outbox.added_tables import AddedTable
@@ -26,13 +28,19 @@ CHUNK_ROWS = 5_000
 """So many rows are put back or deleted in one statement."""
 ID_STEP = 1_024
 """The ids of a statement are this far apart, and have a random remainder. So two relays rarely choose the same ones."""
+SEARCHED_ROWS = 100_000
+"""One statement searches at most so many for lost ones, because the renewal of the lock waits for it."""
 
 EVENT = ", ".join(Event._fields)
 SELECTED_ROWS = "id IN ? AND event_id IN ?"  # SQLite uses an id again, and so can PostgreSQL after a failover
 DELETE = f"DELETE FROM redbroker_outbox WHERE {SELECTED_ROWS}"
+LATEST_CLOCK = """SELECT max(clock_ms) FROM (
+    SELECT CAST(? AS bigint) AS clock_ms UNION ALL SELECT until_ms FROM redbroker_relay WHERE id = 'whole'
+) AS clocks"""
+"""The clock of a relay on standby is behind. Its rows must not seem so old that a `Summary` has them already."""
 INSERT_SENT = f"""INSERT INTO redbroker_sent (id, {EVENT}, sent_ms, run, run_position, whole_ms)
     SELECT ((SELECT coalesce(max(id), 0) FROM redbroker_sent) / {ID_STEP} + number) * {ID_STEP} + ?,
-        {EVENT}, NOW_MS, run, run_position, ?"""
+        {EVENT}, NOW_MS, run, run_position, ({LATEST_CLOCK})"""
 KEEP_ON_POSTGRESQL = f"""WITH stored AS ({DELETE} RETURNING *) {INSERT_SENT}
     FROM stored JOIN unnest(CAST(? AS bigint[]), CAST(? AS text[]), CAST(? AS bigint[]))
         WITH ORDINALITY AS receipt (row_id, run, run_position, number) ON row_id = id"""
@@ -42,9 +50,9 @@ COPY_ON_SQLITE = f"""{INSERT_SENT} FROM (
     ) CROSS JOIN redbroker_outbox ON id = row_id AND event_id = row_event_id"""
 """SQLite cannot change two tables in one statement. After a crash before `DELETE`, the event is only sent twice."""
 
-FIND_LOST = f"""SELECT id FROM redbroker_sent
-    WHERE id < ? AND run IN ? AND topic = ? AND run_position >= CASE run {{firsts}} END
-    ORDER BY id DESC LIMIT {CHUNK_ROWS}"""
+READ_ID_RANGE = "SELECT (SELECT min(id) FROM redbroker_sent), (SELECT max(id) FROM redbroker_sent)"
+FIND_LOST = """SELECT id FROM redbroker_sent
+    WHERE id > ? AND id <= ? AND run IN ? AND topic = ? AND run_position >= CASE run {firsts} END ORDER BY id DESC"""
 DELETE_SENT = "DELETE FROM redbroker_sent WHERE id IN ?"
 INSERT_LOST = f"""INSERT INTO redbroker_outbox (id, {EVENT}, added_ms)
     SELECT (SELECT coalesce(min(id), 0) FROM redbroker_outbox WHERE id < 0) - row_number() OVER (ORDER BY id DESC),
@@ -54,17 +62,18 @@ PUT_BACK_ON_POSTGRESQL = f"WITH lost AS ({DELETE_SENT} RETURNING *) {INSERT_LOST
 COPY_BACK_ON_SQLITE = f"{INSERT_LOST} FROM redbroker_sent WHERE id IN ?"
 FORGET_FAILURES = "UPDATE redbroker_outbox SET retry_ms = NULL, error = NULL WHERE retry_ms IS NOT NULL AND topic = ?"
 """A failed row is retried before all other rows of its key, also before older ones."""
-ID_MAX = 2**63 - 1
 
-SUMMARIZE = """SELECT topic, run, min(run_position), max(run_position), min(whole_ms), max(whole_ms)
+SUMMARIZE = """SELECT topic, run, max(run_position), max(whole_ms)
     FROM redbroker_sent WHERE whole_ms >= ? GROUP BY topic, run"""
 EXPIRE = f"""DELETE FROM redbroker_sent WHERE id IN (
     SELECT id FROM redbroker_sent WHERE whole_ms < ? AND NOT (run IN ?) ORDER BY whole_ms LIMIT {CHUNK_ROWS}
-) RETURNING 1"""
+) RETURNING topic, run, run_position"""
 READ_OLDEST = "SELECT min(whole_ms) FROM redbroker_sent"
 READ_CLOCK = "SELECT until_ms FROM redbroker_relay WHERE id = 'whole'"
-STORE_CLOCK = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('whole', '', ?)
-    ON CONFLICT (id) DO UPDATE SET until_ms = excluded.until_ms"""
+READ_SUMMARY = "SELECT owner FROM redbroker_relay WHERE id = 'whole'"
+STORE_SUMMARY = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('whole', ?, ?)
+    ON CONFLICT (id) DO UPDATE SET owner = excluded.owner, until_ms = excluded.until_ms
+    WHERE redbroker_relay.until_ms <= excluded.until_ms"""
 COUNT_BY_RUN = "SELECT topic, run, min(details), count(*) FROM redbroker_sent GROUP BY topic, run"
 
 
@@ -76,14 +85,34 @@ class StoredRow(NamedTuple):
 
 
 class Span(NamedTuple):
-    """The kept events of one run: their first and last position, and their oldest and newest `whole_ms`."""
+    """The events of one run.
+
+    last           the position of the last one
+    newest_ms      the highest `whole_ms`
+    last_expired   the position of the last one that was deleted for its age, or -1
+    """
 
     topic: str
     run: Run
-    first: int
     last: int
-    oldest_ms: int
     newest_ms: int
+    last_expired: int = -1
+
+
+class Summary(NamedTuple):
+    """The spans of at least all events whose `whole_ms` is below `until_ms`."""
+
+    until_ms: int
+    spans: list[Span]
+
+    @classmethod
+    def from_json(cls, stored: str) -> Summary:
+        """Parse the column `owner`. Fields that a later version has added are ignored."""
+        until_ms, stored_spans, *_ = json.loads(stored)
+        spans = []
+        for topic, run, last, newest_ms, last_expired, *_ in stored_spans:
+            spans.append(Span(topic, Run(*run[: len(Run._fields)]), last, newest_ms, last_expired))
+        return cls(until_ms, spans)
 
 
 class SentRows:
@@ -133,19 +162,15 @@ class SentRows:
 
         The newest go first, so the order is right also if another relay has to finish this.
         """
-        runs = list(map(format_run, first_by_run))
-        query = FIND_LOST.format(firsts=" ".join(f"WHEN ? THEN {first:d}" for first in first_by_run.values()))
         await self._sql.run(FORGET_FAILURES, topic)
         count = 0
-        before_id = ID_MAX
-        while ids := [row_id for (row_id,) in await self._run(query, before_id, runs, topic, *runs)]:
+        async for ids in self._find_lost_ids(topic, first_by_run):
             if self._is_sqlite:
                 await self._run(COPY_BACK_ON_SQLITE, ids)
                 await self._run(DELETE_SENT, ids)
             else:
                 await self._run(PUT_BACK_ON_POSTGRESQL, ids)
             count += len(ids)
-            before_id = ids[-1]
         return count
 
     async def summarize(self, since_ms: int) -> list[Span]:
@@ -153,9 +178,12 @@ class SentRows:
         rows = await self._run(SUMMARIZE, since_ms)
         return [Span(topic, parse_run(run), *numbers) for topic, run, *numbers in rows]
 
-    async def expire(self, before_ms: int, spared_runs: Collection[Run]) -> bool:
-        """Delete up to `CHUNK_ROWS` events that are older than `before_ms`. Return whether there may be more."""
-        return len(await self._run(EXPIRE, before_ms, list(map(format_run, spared_runs)))) == CHUNK_ROWS
+    async def expire(self, before_ms: int, spared_runs: Collection[Run]) -> dict[tuple[str, Run], int]:
+        """Delete up to `CHUNK_ROWS` events from before `before_ms`. Return their last positions by topic and run."""
+        last_positions = defaultdict[tuple[str, str], int](int)
+        for topic, run, position in await self._run(EXPIRE, before_ms, list(map(format_run, spared_runs))):
+            last_positions[topic, run] = max(last_positions[topic, run], position)
+        return {(topic, parse_run(run)): position for (topic, run), position in last_positions.items()}
 
     async def load_oldest_ms(self) -> int | None:
         """Return the lowest `whole_ms`, or None if the table is empty."""
@@ -167,9 +195,14 @@ class SentRows:
         rows = await self._sql.run(READ_CLOCK)
         return int(rows[0][0]) if rows else 0
 
-    async def store_clock_ms(self, clock_ms: int) -> None:
-        """Store the time of the clock of `whole_ms`."""
-        await self._sql.run(STORE_CLOCK, clock_ms)
+    async def load_summary(self) -> Summary:
+        """Return the stored summary, or an empty one."""
+        rows = await self._sql.run(READ_SUMMARY)
+        return Summary.from_json(rows[0][0]) if rows else Summary(until_ms=0, spans=[])
+
+    async def store_summary(self, summary: Summary, clock_ms: int) -> None:
+        """Store a summary, and the time of the clock of `whole_ms`."""
+        await self._sql.run(STORE_SUMMARY, json.dumps(summary, separators=(",", ":")), clock_ms)
 
     async def count_for_move(self, cluster_id: str) -> Counter[tuple[str, str]]:
         """Count the events that were sent to other clusters than this one, by ("topic", name) or ("queue", name)."""
@@ -179,6 +212,20 @@ class SentRows:
                 job = None if parse_due_ms(details) else json.loads(details).get("job")
                 counts[("topic", topic) if job is None else ("queue", job["queue"])] += count
         return counts
+
+    async def _find_lost_ids(self, topic: str, first_by_run: Mapping[Run, int]) -> AsyncIterator[list[int]]:
+        """Yield the ids of the events of these runs from these positions on, in chunks, and the newest first."""
+        rows = await self._run(READ_ID_RANGE)
+        if not rows or None in rows[0]:
+            return
+        [(lowest_id, highest_id)] = rows
+        runs = list(map(format_run, first_by_run))
+        query = FIND_LOST.format(firsts=" ".join(f"WHEN ? THEN {first:d}" for first in first_by_run.values()))
+        id_count = SEARCHED_ROWS * ID_STEP
+        for last_id in range(highest_id, lowest_id - 1, -id_count):
+            lost_rows = await self._run(query, last_id - id_count, last_id, runs, topic, *runs)
+            for chunk in itertools.batched(lost_rows, CHUNK_ROWS, strict=False):
+                yield [row_id for (row_id,) in chunk]
 
     async def _run(self, sql: str, *arguments: object) -> Rows:
         return await self._table.run(self._sql, sql, *arguments) or []

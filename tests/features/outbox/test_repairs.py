@@ -21,6 +21,7 @@ from redbroker.engine.slots import key_slot
 from redbroker.features.outbox import kept_runs, lock, ownership, repairs
 from redbroker.wire.records import iter_records
 from tests.support.clusters import a_cluster, a_sentinel, in_step
+from tests.support.command import as_json
 from tests.support.outbox_service import column
 from tests.support.repetitions import seeds
 from tests.support.secure_servers import PASSWORDS
@@ -210,11 +211,52 @@ async def test_a_loss_of_expired_events_is_listed(server: Server, shop: Shop, mo
         patch.setattr(kept_runs, "KEEP_MS", 200)
         await shop.send("a:2")
         await until(lambda: not shop.count("sent"))
-    monkeypatch.setattr(kept_runs.KeptRuns, "has_expired_rows", True)
     await shop.send("a:3")
     await restore(server, snapshot)
     await until(lambda: shop.list_causes() >= {RESENT, OLDER_LOSS} and not shop.count("outbox"), 30)
     assert await shop.read() == ["a:1", "a:3"]
+
+
+async def test_a_later_relay_lists_a_loss_of_expired_events_but_none_after_them(
+    server: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first loss takes a record of another sender, which lies between an expired event and a kept one."""
+    monkeypatch.setattr(repairs, "WATCH_S", 0.1)
+    first = Shop(server.url, engine)
+    async with first.app:
+        await first.send("a:1")
+        old_snapshot = save(server)
+        with monkeypatch.context() as patch:
+            patch.setattr(kept_runs, "KEEP_MS", 200)
+            await first.send("a:2")
+            await until(lambda: not first.count("sent"))
+        snapshot = save(server)
+        await first.orders.send("a:foreign", key="a")
+        await first.send("a:3")
+    await restore(server, snapshot)
+    second = Shop(server.url, engine)
+    async with second.app:
+        await second.send("a:4")
+        assert await second.read() == ["a:1", "a:2", "a:3", "a:4"]
+        assert OLDER_LOSS not in second.list_causes()
+    await restore(server, old_snapshot)
+    third = Shop(server.url, engine)
+    async with third.app:
+        await third.send("a:5")
+        assert await third.read() == ["a:1", "a:3", "a:4", "a:5"]
+        assert OLDER_LOSS in third.list_causes()
+
+
+def test_a_topic_with_events_of_an_outbox_can_be_copied(server: Server, engine: sa.Engine) -> None:
+    async def send() -> None:
+        shop = Shop(server.url, engine)
+        async with shop.app:
+            await shop.send("a:1")
+            await restore(server, None)
+            await shop.send("a:2")
+
+    asyncio.run(send())
+    assert as_json("topic", "copy", "orders", "copy", "--storage", server.url)["records"] == 2
 
 
 @pytest.mark.parametrize("ending", ["backup", "move"])

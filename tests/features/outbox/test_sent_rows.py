@@ -10,7 +10,7 @@ from redbroker.features.outbox.database import Statements
 from redbroker.features.outbox.origins import VisibleRows
 from redbroker.features.outbox.reader import NEW, NOTHING_SKIPPED, read_rows
 from redbroker.features.outbox.receipts import Receipt, Run
-from redbroker.features.outbox.sent_rows import SentRows, StoredRow
+from redbroker.features.outbox.sent_rows import SentRows, Span, StoredRow, Summary
 from tests.support.relays import Service
 
 RUN = Run("cluster", "0" * 32, partition=0, epoch=1, writer=0, is_witnessed=True)
@@ -21,7 +21,7 @@ RUN = Run("cluster", "0" * 32, partition=0, epoch=1, writer=0, is_witnessed=True
 async def test_lost_rows_return_ahead_of_newer_ones_also_of_a_failed_one(
     engine: sa.Engine, database: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sent_rows, "FIND_LOST", sent_rows.FIND_LOST.replace(str(sent_rows.CHUNK_ROWS), "2"))
+    monkeypatch.setattr(sent_rows, "SEARCHED_ROWS", 2)
     writer = Service("redis://127.0.0.1:1", engine)
     service = Service("redis://127.0.0.1:1", database)
     sql = Statements(service.outbox._database)
@@ -32,7 +32,10 @@ async def test_lost_rows_return_ahead_of_newer_ones_also_of_a_failed_one(
         stored_rows = [StoredRow(row, Receipt(RUN, offset)) for offset, row in enumerate(rows)]
         for _ in range(2):  # as after an error of the commit
             await table.keep([*stored_rows, StoredRow(last, receipt=None)], whole_ms=7)
-        assert await table.summarize(since_ms=7) == [("orders", RUN, 0, 3, 7, 7)]
+        assert await table.summarize(since_ms=7) == [Span("orders", RUN, last=3, newest_ms=7)]
+        summary = Summary(until_ms=7, spans=[Span("orders", RUN, last=3, newest_ms=7, last_expired=1)])
+        await table.store_summary(summary, clock_ms=9)
+        assert (await table.load_summary(), await table.load_clock_ms()) == (summary, 9)
         assert await table.count_for_move("other") == {("topic", "orders"): 4}
         writer.commit(engine, "a:4")
         await sql.run("UPDATE redbroker_outbox SET retry_ms = 1, error = 'timed out'")
@@ -44,7 +47,9 @@ async def test_lost_rows_return_ahead_of_newer_ones_also_of_a_failed_one(
 
         await table.expire(before_ms=8, spared_runs=[RUN])
         assert await table.load_oldest_ms() == 7
-        await table.expire(before_ms=8, spared_runs=[])
+        assert await table.expire(before_ms=8, spared_runs=[]) == {("orders", RUN): 0}
         assert await table.load_oldest_ms() is None
+        await table.keep([StoredRow(rows_after[0], Receipt(RUN, 1))], whole_ms=0)  # as a relay on standby does
+        assert await table.load_oldest_ms() == 9
     finally:
         await sql.close()
