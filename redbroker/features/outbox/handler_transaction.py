@@ -110,8 +110,8 @@ class TransactionalHandler:
         with self._database.open_transaction(self._handler.name) as transaction:
             new_marks = self._begin(transaction, marks)
             if new_marks:
-                value, context = self._leave_out_known(value, context, new_marks)
                 ids = self._inbox._create_send_ids(new_marks)
+                value, context = self._leave_out_known(value, context, new_marks, ids)
                 with watch_transaction(transaction.connection, self._handler.name):
                     result = self._call_sync(transaction, value, context, ids)
                     self._prepare_commit(transaction, new_marks)
@@ -124,8 +124,8 @@ class TransactionalHandler:
         async with self._database.open_async_transaction() as transaction:
             new_marks = await transaction.run_sync(lambda: self._begin(transaction.sync, marks))
             if new_marks:
-                value, context = self._leave_out_known(value, context, new_marks)
                 ids = self._inbox._create_send_ids(new_marks)
+                value, context = self._leave_out_known(value, context, new_marks, ids)
                 with watch_transaction(transaction.sync.connection, self._handler.name):
                     result = await self._call_async(transaction, value, context, ids)
                     await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, new_marks))
@@ -136,7 +136,7 @@ class TransactionalHandler:
         """Return a mark for each event of a call."""
         return [self._inbox._make_mark(context)]
 
-    def _leave_out_known(self, value: Any, context: Any, new_marks: Sequence[Mark]) -> tuple[Any, Any]:
+    def _leave_out_known(self, value: Any, context: Any, new_marks: Sequence[Mark], ids: SendIds) -> tuple[Any, Any]:
         """Return the value and the context for the function, without the events that are not new."""
         return value, context
 

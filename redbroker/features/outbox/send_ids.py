@@ -29,7 +29,8 @@ HEADERS_OF_RUN = (HEADER, RESENT_HEADER, AFTER_SET_HEADER, "traceparent", "trace
 class SendIds:
     """Makes the ids for the sends of one transaction. Any thread can use it.
 
-    A send belongs to the record of its `with record:` block, or else to all events together.
+    A send belongs to the record of its `with record:` block, else to that of the running loop over the batch, else to
+    all events together. Any event would give a unique id. But the right one gives the same id in another batch.
 
     events        those that the transaction has marked as new
     make_row_id   returns the id of the inbox's row of an event, which a rename of its group does not change
@@ -39,6 +40,7 @@ class SendIds:
         self._events = {id(event): event for event in events}
         self._make_row_id = make_row_id
         self._common_seed: str | None = None
+        self.looped_event: InboxEvent | None = None
         self._numbers: dict[bytes, Iterator[int]] = {}
 
     def make_next(self, draft: Draft) -> str:
@@ -51,6 +53,8 @@ class SendIds:
         block = CURRENT_BLOCK.get()
         if block is not None and id(block.record) in self._events:
             return self._make_row_id(block.record)
+        if (looped_event := self.looped_event) is not None:
+            return self._make_row_id(looped_event)
         if self._common_seed is None:
             row_ids = "".join(sorted(map(self._make_row_id, self._events.values())))
             self._common_seed = row_ids if len(self._events) == 1 else hashlib.blake2b(row_ids.encode()).hexdigest()

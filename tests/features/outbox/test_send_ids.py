@@ -1,6 +1,8 @@
 """After a restore, an equal send has its id again, and no other send has that id."""
 
 import asyncio
+import contextlib
+import pickle
 import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -197,7 +199,8 @@ async def test_the_sends_of_a_job_follow_from_its_id_and_not_from_its_position(e
 
 @pytest.mark.slow
 @sqlite
-async def test_the_ids_of_a_record_do_not_depend_on_its_batch(engine: sa.Engine) -> None:
+@pytest.mark.parametrize("loop", ["blocks", "records", "values", "sorted values"])
+async def test_the_ids_of_a_record_do_not_depend_on_its_batch(engine: sa.Engine, loop: str) -> None:
     async def run(batch: int) -> set[bytes]:
         restore(engine)
         app = RedBroker()
@@ -207,15 +210,19 @@ async def test_the_ids_of_a_record_do_not_depend_on_its_batch(engine: sa.Engine)
 
         @orders.subscribe(group="billing", inbox=app.inbox(engine), batch=batch, batch_wait="1s", to=sent)
         def bill(numbers: list[int], ctx: BatchContext) -> list[str]:
-            for record in ctx.records:
-                with record:
+            if loop == "sorted values":
+                numbers.sort(reverse=True)
+            assert pickle.loads(pickle.dumps(numbers)) == numbers
+            for item in numbers if "values" in loop else ctx.records:
+                with item if loop == "blocks" else contextlib.nullcontext():
                     sent.blocking.send("x")
+                    assert sum(number for number in numbers) <= 3  # an inner loop gives the record back
                     outbox.add(ctx.db, sent, "x")
             return ["x" for _ in numbers]
 
         async with app.test() as t:
             for number in range(6):
-                await orders.send(number, headers={"outbox-id": f"orders/{number}"})
+                await orders.send(number % 2, headers={"outbox-id": f"orders/{number}"})
             await t.advance(2)
             return {*map(read_id, await t.records(sent))}
 
