@@ -55,17 +55,20 @@ LISTED_S = 86_400.0
 VISIT_MS = 10_000
 OTHER_DATABASE = (
     "Group {group!r} does not start: it belongs to another database, so each would get a part of {topic}. Fix: give a"
-    " preview or a test its own Redis, key_prefix or group. If the database has moved, bring its table redbroker_groups"
+    " preview or a test its own Redis or key_prefix. If the database has moved, bring its table redbroker_groups"
     " along. To begin anew with this database, stop the group, and run `{command}`, or --to end, or --to @TIME."
 )
 COPY = (
     "Group {group!r} does not start: its database is an older copy of the one that a running member has. Fix: give a"
-    " preview or a test its own Redis, key_prefix or group. If the database was restored, stop the members that still"
+    " preview or a test its own Redis or key_prefix. If the database was restored, stop the members that still"
     " use the former one. The group then returns to where this one is."
 )
 WAITS = "its database has gone back, and it returns to there when its other members have left"
 WAITS_FIX = "Restart the members that have not noticed it, such as those of an earlier version."
-RESTORED_FIX = "If the database was not restored, look for a failover. Effects outside of it may happen twice."
+RESTORED_FIX = (
+    "If the database was not restored, look for a failover. Effects outside of it may happen twice. If it lacks the"
+    " changes of jobs, stop the service, and run `redbroker group seek QUEUE --to @TIME` with a time before the backup."
+)
 GAP_FIX = "If a backup of Redis or their sender still has these records, send them again."
 
 
@@ -96,6 +99,8 @@ class GroupReturn:
         self._name = f"Group {self._group!r} of {self._topic}"
         self._stamps_at_leaving: dict[TopicPartition, int] | None = None
         self._refusal_due_s = math.inf
+        self.is_in_doubt = subscription.options["inbox"] is not None
+        """Whether the database has yet to be compared, or does not fit. It may be a preview's, and so gets no jobs."""
 
     @property
     def has_left(self) -> bool:
@@ -105,6 +110,7 @@ class GroupReturn:
     def note_leaving(self, stamps: Mapping[TopicPartition, int]) -> None:
         """Note that the member leaves, and the stamps of its partitions. Later ones are those of other members."""
         self._stamps_at_leaving = dict(stamps)
+        self.is_in_doubt = True
         self._refusal_due_s = math.inf
 
     async def compare(self) -> Comparison | None:
@@ -146,6 +152,7 @@ class GroupReturn:
                 self._troubles.note(key, "stopped", line, reason=WAITS, remedy=WAITS_FIX, count=0, quiet_s=20)
                 await asyncio.sleep(POLL_S)
             self._stamps_at_leaving = None
+            self.is_in_doubt = False
         finally:
             self._troubles.end(key)
 
@@ -166,6 +173,7 @@ class GroupReturn:
             comparison = await self.compare()
         except Exception as error:  # each driver has its own errors for a database that is away
             log.debug("%s: its commits cannot be compared with its database yet: %r", self._name, error)
+            self.is_in_doubt = self.has_left
             return False
         if comparison is None:
             return True

@@ -270,6 +270,7 @@ class GroupWatch:
             watched.seal = seal._replace(stamp=stamp, first_stamp=seal.first_stamp or stamp)
             watched.has_own_checkpoint = True
             watched.proof -= proof
+        self._return.is_in_doubt = self.is_leaving
         self._plan_looks()
         return True
 

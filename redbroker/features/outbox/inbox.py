@@ -260,12 +260,20 @@ class Inbox:
         return cleaner.run()
 
     async def _is_database_behind(self) -> bool:
-        """Return whether the database lacks something that a group has committed. Inboxes can share a table."""
-        for inbox in self._declared.inboxes:
-            groups = inbox._groups if inbox._database.source == self._database.source else None
-            if groups is not None and await groups.is_database_behind():
+        """Return whether the database lacks something that a group has committed."""
+        for groups in self._list_groups():
+            if await groups.is_database_behind():
                 return True
         return False
+
+    def _doubts_database(self) -> bool:
+        """Return whether a group has yet to accept the database."""
+        return any(groups.is_in_doubt for groups in self._list_groups())
+
+    def _list_groups(self) -> list[InboxGroups]:
+        """Return the groups that use this database. Inboxes can share one."""
+        inboxes = [inbox for inbox in self._declared.inboxes if inbox._database.source == self._database.source]
+        return [inbox._groups for inbox in inboxes if inbox._groups is not None]
 
     def _list_row_ids(self, subscription: Subscription | None, record: ConsumerRecord) -> set[str]:
         """Return the ids of all rows by which an inbox of this app may recognise a stored record, or else a job."""

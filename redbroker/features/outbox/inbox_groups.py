@@ -39,6 +39,11 @@ class InboxGroups:
             databases=self._databases,
         )
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether a group does not know yet that the database is its own."""
+        return any(group_return.is_in_doubt for group_return in self._returns.values())
+
     async def is_database_behind(self) -> bool:
         """Return whether the database lacks a checkpoint that a commit names. Raises the errors of both stores."""
         async with self._rows.use():

@@ -252,3 +252,33 @@ async def test_idle_members_return_while_their_group_reads_another_topic(
             books.restore(backup)
             await books.wait_for(range(20))
             assert (first.failure, second.failure) == ("", "")
+
+
+@pytest.mark.parametrize("kind", ["restored", "empty", "old copy"])
+async def test_jobs_run_only_on_a_database_that_the_group_accepts(
+    valkey: Server, books: Books, preview_books: Books, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(group_return, "COPY_S", 0.1)
+    reminded = []
+    async with Billing(valkey.url, books.engine).running() as production:
+        await production.send(range(10))
+        await production.wait_for_commits(10)
+        if kind != "empty":
+            preview_books.restore(books.save())
+        await production.send(range(10, 20))
+        await production.wait_for_commits(20)
+        await production.app.queue("reminders", value=int).send(1)
+        other = Billing(valkey.url, preview_books.engine)
+
+        @other.app.queue("reminders", value=int).worker(inbox=other.inbox)
+        def remind(number: int) -> None:
+            reminded.append(number)
+
+        if kind != "restored":
+            async with other.app:
+                await until(lambda: other.failure)
+                await asyncio.sleep(0.3)
+            assert reminded == []
+            return
+    async with other.app:
+        await until(lambda: reminded == [1])

@@ -9,7 +9,7 @@ import contextlib
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.backoff import Backoff
@@ -20,6 +20,7 @@ from redbroker.engine.shares.reader import Delivery
 from redbroker.engine.shares.shares import AcquiredRange, ShareRules
 from redbroker.features.jobs.app.locked_partition import SEND_INTERVAL_S
 from redbroker.features.jobs.app.membership import PERMISSION_DENIED_CODES
+from redbroker.features.jobs.app.worker import JobInbox
 from redbroker.features.jobs.rules.levels import PriorityOrder
 
 if TYPE_CHECKING:
@@ -80,7 +81,10 @@ class Prefetch:
 
 
 class JobFetcher:
-    """Locks jobs in the partitions of `membership`. `on_dead` gets those that must become dead letters."""
+    """Locks jobs in the partitions of `membership`. `on_dead` gets those that must become dead letters.
+
+    It locks none while one of `inboxes` doubts its database: what ran on that of a preview would be lost.
+    """
 
     def __init__(
         self,
@@ -95,8 +99,10 @@ class JobFetcher:
         dispatcher: Dispatcher,
         reporter: Reporter,
         on_dead: OnDead,
+        inboxes: Collection[JobInbox],
     ) -> None:
         self._queue = queue
+        self._inboxes = inboxes
         self._store = store
         self._clock = clock
         self._membership = membership
@@ -149,7 +155,7 @@ class JobFetcher:
         dispatcher = self._dispatcher
         prefetch = Prefetch(self._now_s())
         while not is_stopping():
-            if self._locks.is_catching_up:
+            if self._locks.is_catching_up or any(inbox._doubts_database() for inbox in self._inboxes):
                 await asyncio.sleep(SEND_INTERVAL_S)
                 continue
             if self._can_search():

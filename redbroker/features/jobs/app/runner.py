@@ -354,6 +354,7 @@ class QueueRunner(Runner):
             dispatcher=self._dispatcher,
             reporter=self.reporter,
             on_dead=self._dead_jobs.start_burying,
+            inboxes={target.inbox for target in self._worker.targets.values() if target.inbox is not None},
         )
 
     def _set_up_upkeep(self) -> None:
