@@ -99,6 +99,7 @@ class OutboxSends(Protocol):
         **unsupported: int | None,
     ) -> Sent: ...
     async def add_job(self, queue: Any, value: Any, **options: Any) -> Any: ...
+    def bind_to_record[T](self, send: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Coroutine[Any, Any, T]]: ...
     def close(self, reason: str) -> None: ...
 
 
@@ -211,6 +212,8 @@ class HandlerCall:
             if IS_POOL_WORK.get() and self.has_transaction and not self.has_failed:
                 send = functools.partial(_send_after_transaction, send)
             return calls.pending.watch(name, calls.run_async(send))
+        if self.outbox_sends is not None:
+            send = self.outbox_sends.bind_to_record(send)
         key = object()
         coroutine = self._run_send(key, calls, send)
         self._unawaited_sends[key] = coroutine

@@ -10,6 +10,7 @@ import hashlib
 import itertools
 import json
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.batch_context import CURRENT_BLOCK
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 HEADERS_OF_RUN = (HEADER, RESENT_HEADER, AFTER_SET_HEADER, "traceparent", "tracestate", "baggage", "sentry-trace")
 """A handler may pass these on, and those with `HEADER_PREFIX`. They differ between runs, so they do not count."""
+BOUND_EVENT: ContextVar[InboxEvent | None] = ContextVar("redbroker_bound_event", default=None)
+"""While a send runs: the event that was current when the handler called it."""
 
 
 class SendIds:
@@ -49,12 +52,17 @@ class SendIds:
         number = next(self._numbers.setdefault(digest, itertools.count()))
         return hashlib.blake2b(digest + number.to_bytes(8), digest_size=16).hexdigest()
 
-    def _find_seed(self) -> str:
+    def find_current_event(self) -> InboxEvent | None:
+        """Return the record of a batch for which the caller sends, or None if it sends for all events."""
         block = CURRENT_BLOCK.get()
         if block is not None and id(block.record) in self._events:
-            return self._make_row_id(block.record)
-        if (looped_event := self.looped_event) is not None:
-            return self._make_row_id(looped_event)
+            return block.record
+        return self.looped_event
+
+    def _find_seed(self) -> str:
+        event = BOUND_EVENT.get() or self.find_current_event()
+        if event is not None and id(event) in self._events:
+            return self._make_row_id(event)
         if self._common_seed is None:
             row_ids = "".join(sorted(map(self._make_row_id, self._events.values())))
             self._common_seed = row_ids if len(self._events) == 1 else hashlib.blake2b(row_ids.encode()).hexdigest()

@@ -13,7 +13,7 @@ The rows of a batch are inserted together, where that makes no difference: see `
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ from redbroker.features.jobs.app.checked_options import check_waiting_job
 from redbroker.features.jobs.app.sent_job import SentJob
 from redbroker.features.outbox.events import Draft, Event, draft_job, draft_record, make_event
 from redbroker.features.outbox.held_events import HeldEvents
+from redbroker.features.outbox.send_ids import BOUND_EVENT, SendIds
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from redbroker.features.outbox.connection import SqlConnection
     from redbroker.features.outbox.database import Database
     from redbroker.features.outbox.open_transaction import OpenTransaction, Turns
-    from redbroker.features.outbox.send_ids import SendIds
 
 UNKNOWN = -1
 AT_ONCE = StartTime()
@@ -148,6 +148,18 @@ class TransactionSends:
             return SentJob(event.event_id)
         job: SentJob = self.sender.app.job(event.event_id)  # it also finds the row
         return job
+
+    def bind_to_record[T](self, send: Callable[[], Coroutine[Any, Any, T]]) -> Callable[[], Coroutine[Any, Any, T]]:
+        """Return a send that belongs to the current record of a batch, also if it runs after its block or loop."""
+        event = self.ids.find_current_event()
+        if event is None:
+            return send
+
+        async def send_for_event() -> T:
+            with BOUND_EVENT.set(event):
+                return await send()
+
+        return send_for_event
 
     def add_result_at_once(self, topic: str, value: Any, key: Any) -> bool:
         """Insert the result of the handler on its synchronous connection, without a slow visit to the event loop.

@@ -160,12 +160,13 @@ async def test_the_inbox_of_a_worker_decides_whether_a_job_runs_again(
     app.outbox(engine)
     orders = app.topic("orders", value=str)
     mails = app.queue("mails", value=str)
-    mailed: list[str] = []
-    mails.worker(inbox=app.inbox(engine if is_worker_restored else other_engine))(lambda text: mailed.append(text))
+    sent_ids: list[str] = []
+    run_ids: list[str] = []
+    mails.worker(inbox=app.inbox(engine if is_worker_restored else other_engine))(lambda _, job: run_ids.append(job.id))
 
     @orders.subscribe(group="billing", inbox=app.inbox(engine))
     def bill(order: str) -> None:
-        mails.blocking.send(order, **options)
+        sent_ids.append(mails.blocking.send(order, **options).id)
 
     async with app.test() as t:
         for _ in range(2):
@@ -173,7 +174,8 @@ async def test_the_inbox_of_a_worker_decides_whether_a_job_runs_again(
             await t.advance(2)
             restore(engine)
     other_engine.dispose()
-    assert len(mailed) == (2 if is_worker_restored else 1)
+    assert len(sent_ids) == 2
+    assert run_ids == (sent_ids if is_worker_restored else sent_ids[:1])
 
 
 @pytest.mark.slow
@@ -216,6 +218,7 @@ async def test_the_ids_of_a_record_do_not_depend_on_its_batch(engine: sa.Engine,
             for item in numbers if "values" in loop else ctx.records:
                 with item if loop == "blocks" else contextlib.nullcontext():
                     sent.blocking.send("x")
+                    _ = sent.send("x")  # it runs when the handler has returned
                     assert sum(number for number in numbers) <= 3  # an inner loop gives the record back
                     outbox.add(ctx.db, sent, "x")
             return ["x" for _ in numbers]
@@ -227,7 +230,7 @@ async def test_the_ids_of_a_record_do_not_depend_on_its_batch(engine: sa.Engine,
             return {*map(read_id, await t.records(sent))}
 
     first_ids = await run(batch=4)
-    assert len(first_ids) == 18
+    assert len(first_ids) == 24
     assert await run(batch=3) == first_ids
 
 
