@@ -36,6 +36,7 @@ from redbroker.features.jobs.storage.option_rules import check_not_template
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.outbox.delayed_rows import build_delay_details, parse_due_ms
 from redbroker.features.outbox.job_rows import (
+    add_waiting_job,
     build_origin,
     get_unique_key,
     load_job_state,
@@ -279,7 +280,7 @@ def _build_row(draft: Draft, event_id: str, outbox_id: str, headers: Any, detail
 async def send_event(declared: Declarations, event: Event, store: Store, *, is_resent: bool = False) -> Stored | None:
     """Send a row of the outbox, and return where it is stored. Its key and value get their schema ids now.
 
-    The result is None for a job that needs no sending. `is_resent` says that Redis has lost the row.
+    The result is None for a job that is a duplicate, or needs no sending. `is_resent` says that Redis has lost it.
 
     The row has all that a record needs, so this process need not declare its topic. Raises LookupError if it needs a
     declaration that it lacks: to create the topic, to register a schema, or for a job with options.
@@ -361,12 +362,11 @@ async def _send_job(
         return _find_stored_job(sender, event.topic, state)
     if job["due_ms"] or get_unique_key(job):
         record = await sender.encode_bytes(event.topic, value, key, headers)
-        location = await queue._waiting_jobs.add(
-            record, due_ms=job["due_ms"], delay_ms=0, id=job_id, unique=get_unique_key(job), origin=origin
-        )
-        if location.id != job_id:
-            await store_duplicate(sender, event.topic, job_id, job, first_id=location.id)
-        return Stored("job", location.partition)
+        location = await add_waiting_job(queue, job_id, job, record, origin, is_resent=is_resent)
+        if location.id == job_id:
+            return Stored("job", location.partition)
+        await store_duplicate(sender, event.topic, job_id, job, first_id=location.id)
+        return None  # sent again, it could find its key free, and run beside the job that has stood for it
     partition = queue._choose_partition(event.topic, event.key)
     sent = await store(event.topic, value, key, headers, partition)
     if origin is not None:

@@ -5,7 +5,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import ConsumerRecord
 from redbroker.features.jobs.app.duplicates import encode_duplicate
+from redbroker.features.jobs.app.job import Job
 from redbroker.features.jobs.app.stores import get_queue_store, get_store_timeout_s
 from redbroker.features.jobs.rules.records import NO_OFFSET
 from redbroker.features.jobs.storage.origin import Origin
@@ -14,6 +16,9 @@ from redbroker.features.jobs.storage.store import ResultDroppedError
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
+    from redbroker.client.producer.transactions import EncodedRecord
+    from redbroker.engine.shares.delayed import RecordLocation
+    from redbroker.features.jobs.app.queue import Queue
     from redbroker.features.jobs.storage.results import StoredJob
 
 log = logging.getLogger(__name__)
@@ -70,6 +75,34 @@ def needs_sending(state: StoredJob, *, is_resent: bool = False) -> bool:
     origin = Origin.from_state(state)
     is_repeatable = origin.offset == NO_OFFSET and not state.attempt
     return is_resent or is_repeatable or not origin.topic
+
+
+async def add_waiting_job(
+    queue: Queue[Any],
+    job_id: str,
+    job: dict[str, Any],
+    record: EncodedRecord,
+    origin: Origin | None,
+    *,
+    is_resent: bool,
+) -> RecordLocation:
+    """Store a delayed or unique job. Return where it is, or the job that has its unique key. Raises DeliveryError.
+
+    After Redis has gone back, a job can wait although it has run. An inbox will skip it, so it must not stand for
+    another job with its key. So a row that `is_resent` goes without the key if it has run, or if the key is taken.
+    """
+    add = partial(queue._waiting_jobs.add, record, due_ms=job["due_ms"], delay_ms=0, id=job_id, origin=origin)
+    unique = get_unique_key(job)
+    target = queue._find_target(job["function"])
+    if not (is_resent and unique) or target is None or target.inbox is None:
+        return await add(unique=unique)
+    # An inbox knows such a job by its id, so any position serves.
+    stored_record = ConsumerRecord(record.topic, 0, 0, 0, key=record.key, value=record.value, headers=record.headers)
+    if not await target.inbox._knows(Job(stored_record, attempt=1)):
+        location = await add(unique=unique)
+        if location.id == job_id:
+            return location
+    return await add(unique="")
 
 
 async def store_duplicate(sender: Sender, topic: str, job_id: str, job: dict[str, Any], first_id: str) -> None:

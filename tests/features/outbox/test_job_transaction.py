@@ -19,16 +19,21 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import registry
 
 from redbroker import Job, JobError, RedBroker, Retry, TryAgain
+from redbroker.features.jobs.rules.records import read_lasting_id
 from redbroker.features.outbox import inbox as inbox_module
 from tests.features.outbox.test_inbox import run_dlq
+from tests.features.outbox.test_repairs import restore as restart_with
+from tests.features.outbox.test_repairs import save
 from tests.support.outbox_service import METADATA, column, django_database
 from tests.support.programs import ROOT
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.worker_process import running_workers
 
 BILL = sa.text("INSERT INTO invoices (number) VALUES (:number)")
 INVOICES = "SELECT number FROM invoices ORDER BY id"
 MARKS = "SELECT id FROM redbroker_inbox"
+WAITING = "SELECT id FROM redbroker_outbox"
 DRIVERS = ["psycopg", "asyncpg", "pg8000", "pysqlite", "aiosqlite"]
 sqlite = pytest.mark.parametrize("driver", ["pysqlite"])
 
@@ -272,6 +277,86 @@ async def test_a_redriven_job_is_its_original_and_a_later_one_with_its_key_is_no
         await bills.send(1, unique="one", priority="high")
         await until(lambda: count_jobs(app) == 1)
     assert sorted(column(engine, INVOICES)) == [1, 1, 2]
+
+
+@pytest.mark.slow
+@sqlite
+@pytest.mark.parametrize("case", ["both are lost", "the first is in the backup", "the second is new"])
+async def test_a_job_that_will_be_skipped_stands_for_no_other_with_its_unique_key(engine: sa.Engine, case: str) -> None:
+    def add(number: int) -> None:
+        with engine.begin() as db:
+            outbox.add(db, bills, number, unique="one")
+
+    async def wait_for_relay(count: int) -> None:
+        await until(lambda: app.health()["outbox"]["sent"] >= count and not column(engine, WAITING), 30)
+
+    with Server() as server:
+        app = RedBroker(server.url)
+        outbox = app.outbox(engine, lock="1s")
+        bills = app.queue("bills", value=int, lock="1s")  # a backup can have a locked job
+        bills.worker(inbox=app.inbox(engine))(lambda number, job: job.db.execute(BILL, {"number": number}))
+        may_run = asyncio.Event()
+
+        @app.around_job
+        async def wait_for_test(_: Job) -> Any:
+            await may_run.wait()
+            yield
+
+        async with app:
+            snapshot = save(server)
+            add(1)
+            add(-1)  # a duplicate, which must stay one
+            await wait_for_relay(2)
+            snapshot = save(server) if case == "the first is in the backup" else snapshot
+            may_run.set()
+            await until(lambda: count_jobs(app) == 1)
+        may_run.clear()
+        if case != "the second is new":
+            relay = RedBroker(server.url)  # it has no worker
+            relay.queue("bills", value=int, lock="1s")
+            relay.outbox(engine, lock="1s")
+            add(2)
+            async with relay:
+                await until(lambda: not column(engine, WAITING), 30)
+        await restart_with(server, snapshot)
+        if case == "the second is new":
+            add(2)
+        async with app:
+            await wait_for_relay(1 if case == "the first is in the backup" else 2)
+            may_run.set()
+            await until(lambda: count_jobs(app) == 2, 30)
+    assert column(engine, INVOICES) == [1, 2]
+
+
+@pytest.mark.slow
+@sqlite
+async def test_jobs_and_schedules_count_once_through_the_kafka_port(valkey: Server, engine: sa.Engine) -> None:
+    with running_workers(valkey.url, count=1) as [worker]:
+        app = RedBroker(f"kafka://{worker.address}")
+        app.outbox(engine)
+        inbox = app.inbox(engine)
+        queue = app.queue("bills", retry=Retry(attempts=1))
+        times: list[datetime] = []
+
+        @queue.function(inbox=inbox, result=True)
+        def bill(job: Job, number: int) -> int:
+            job.db.execute(BILL, {"number": number})
+            if number == 1:
+                bill.options(delay=0.1, unique="next").blocking.send(2)
+            return number
+
+        @queue.function(every=1, inbox=inbox)
+        def report(job: Job) -> None:
+            assert read_lasting_id(job.record)
+            times.append(job.sent_at)
+
+        async with app:
+            job = await bill.send(1)
+            assert await job.result() == 1
+            await app.send("bills", bill.signature.encode((1,), {}), headers={"job-id": job.id})
+            await until(lambda: app.health()["queues"][0]["inbox_skipped"], 30)
+            await until(lambda: len(set(times)) > 1 and len(column(engine, INVOICES)) > 1, 30)
+    assert column(engine, INVOICES) == [1, 2]
 
 
 @sqlite

@@ -279,8 +279,12 @@ class Queue[V = bytes]:
 
         The function of `@queue.worker` has an empty name.
         """
-        target = self.workers[0].targets.get(function) if self.workers else None
+        target = self._find_target(function)
         return Any if target is None else find_result_type(target.function)
+
+    def _find_target(self, function: str) -> Target | None:
+        """Return the function with this name and its options, or None if this process does not have it."""
+        return self.workers[0].targets.get(function) if self.workers else None
 
     def _decode_arguments(self, function: str, value: bytes) -> dict[str, Any] | None:
         """Return the arguments in the value of a job, or None if this process has no function that they fit."""
