@@ -187,7 +187,8 @@ class Inbox:
             return mark.row_id
         group = _get_group(event)
         for subscription in self._declared.subscriptions:
-            if subscription.first_group != group == subscription.group and subscription.topic.name == event._topic:
+            is_its_reader = (subscription.topic.name, subscription.group) == (event._topic, group)
+            if is_its_reader and subscription.first_group != group:
                 return self._make_row_id(_identify(event, self._declared, earlier_group=subscription.first_group))
         return mark.row_id
 
