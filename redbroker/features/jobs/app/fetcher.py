@@ -45,6 +45,7 @@ PREFETCH_MAX = 5_000
 """How many jobs can wait in this process."""
 READ_BYTES = 4 << 20
 READ_WAIT_S = 60.0
+DOUBT_POLL_S = 0.05
 ERROR_BACKOFF_S = 0.5
 COUNT_INTERVAL_S = 5.0
 """How often a busy process counts the jobs that wait in the queue."""
@@ -155,8 +156,11 @@ class JobFetcher:
         dispatcher = self._dispatcher
         prefetch = Prefetch(self._now_s())
         while not is_stopping():
-            if self._locks.is_catching_up or any(inbox._doubts_database() for inbox in self._inboxes):
+            if self._locks.is_catching_up:
                 await asyncio.sleep(SEND_INTERVAL_S)
+                continue
+            if any(inbox._doubts_database() for inbox in self._inboxes):
+                await asyncio.sleep(DOUBT_POLL_S)
                 continue
             if self._can_search():
                 await self._search()
