@@ -8,7 +8,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from redbroker.base.troubles import LASTING_S, OLD_TABLES, Line, Owner, TroubleKey, Troubles
 from redbroker.features.outbox.connection import Rows, SqlConnection
@@ -19,18 +19,19 @@ log = logging.getLogger(__name__)
 
 type Name = Literal["redbroker_sent", "redbroker_groups"]
 type State = Literal["usable", "missing", "forbidden", "no_tables"]
+"""With `no_tables`, the served table is of no use either: the application chooses tenants, or a restore runs."""
 
 CHECK_S = 5.0
 """How long the answer holds that a table cannot be used."""
 SERVED_TABLES: dict[Name, str] = {"redbroker_sent": "redbroker_outbox", "redbroker_groups": "redbroker_inbox"}
-"""An added table is not reported without the one that it serves: the application chooses tenants, or has no tables."""
-LIST_ON_POSTGRESQL = """SELECT CAST(relname AS text),
+LIST_ON_POSTGRESQL = """SELECT CAST(relname AS text), has_table_privilege(pg_class.oid, 'SELECT'),
         has_table_privilege(pg_class.oid, 'SELECT') AND has_table_privilege(pg_class.oid, 'INSERT')
-        AND has_table_privilege(pg_class.oid, 'UPDATE') AND has_table_privilege(pg_class.oid, 'DELETE')
+        AND has_table_privilege(pg_class.oid, 'UPDATE') AND has_table_privilege(pg_class.oid, 'DELETE'),
+        relhasindex
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relname IN (?, ?) AND COALESCE(nspname = ?, pg_table_is_visible(pg_class.oid))"""
-"""Takes two tables and the shared schema. Returns those that exist, and whether this role may use them."""
-LIST_ON_SQLITE = "SELECT name, true FROM sqlite_master WHERE name IN (?, ?)"
+"""Takes two tables and the shared schema. Returns a `ListedTable` for each one that exists."""
+LIST_ON_SQLITE = "SELECT name, true, true, true FROM sqlite_master WHERE name IN (?, ?)"
 LACK_MESSAGES = ("no such table", "does not exist", "permission denied")
 LACK_CODES = ("42P01", "42501")
 """The codes of PostgreSQL for the same errors, whose messages it may translate."""
@@ -41,6 +42,15 @@ MIGRATE = (
     " `makemigrations` and `migrate`, or `metadata.create_all(engine)`. No restart is needed."
 )
 GRANT = "Run `GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO` its role. No restart is needed."
+
+
+class ListedTable(NamedTuple):
+    """What the catalog says of a table. A restore adds keys and permissions only after the rows of all tables."""
+
+    name: str
+    is_readable: bool
+    is_permitted: bool
+    has_key: bool
 
 
 class AddedTable:
@@ -59,7 +69,7 @@ class AddedTable:
         self._is_usable = False
         self._checked_s = -math.inf
         self.lacks_served_table = False
-        """Whether `check` has last found neither this table nor the one that it serves."""
+        """Whether `check` has last found the state `no_tables`."""
 
     @property
     def is_usable(self) -> bool:
@@ -92,19 +102,29 @@ class AddedTable:
 
     def note_error(self, error: BaseException) -> bool:
         """Return whether an error says that the table is gone or forbidden. Then it is not usable until a `check`."""
-        if not _is_lack_of(self._name, error):
+        if not is_lack_of(self._name, error):
             return False
+        self.forget()
+        return True
+
+    def forget(self) -> None:
+        """Make the next `check` ask the database."""
         self._is_usable = False
         self._checked_s = -math.inf
-        return True
 
     def _read_state(self, db: SqlConnection) -> State:
         served_table = SERVED_TABLES[self._name]
         sql = LIST_ON_SQLITE if db.dialect == "sqlite" else LIST_ON_POSTGRESQL
-        is_permitted_by_name = dict(db.run_and_commit(self._execute_with_schema, sql, (self._name, served_table)))
-        if self._name in is_permitted_by_name:
-            return "usable" if is_permitted_by_name[self._name] else "forbidden"
-        return "missing" if served_table in is_permitted_by_name else "no_tables"
+        rows = db.run_and_commit(self._execute_with_schema, sql, (self._name, served_table))
+        tables = {row[0]: ListedTable(*row) for row in rows}
+        served = tables.get(served_table)
+        if served is None or not served.has_key:
+            return "no_tables"
+        if self._name not in tables:
+            return "missing"
+        if tables[self._name].is_permitted:
+            return "usable"
+        return "forbidden" if served.is_readable else "no_tables"
 
     def _execute_with_schema(self, db: SqlConnection, sql: str, arguments: Sequence[Any]) -> Rows:
         if db.dialect == "sqlite":
@@ -137,7 +157,7 @@ class AddedTable:
         )
 
 
-def _is_lack_of(table: str, error: BaseException) -> bool:
+def is_lack_of(table: str, error: BaseException) -> bool:
     """Return whether an error of a driver, or of the library around it, says that a table is missing or forbidden."""
     message = str(error).partition("\n")[0]  # further lines may quote the statement
     driver_error = error.__cause__ or error

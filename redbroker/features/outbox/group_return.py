@@ -63,13 +63,29 @@ COPY = (
     " preview or a test its own Redis or key_prefix. If the database was restored, stop the members that still"
     " use the former one. The group then returns to where this one is."
 )
-WAITS = "its database has gone back, and it returns to there when its other members have left"
-WAITS_FIX = "Restart the members that have not noticed it, such as those of an earlier version."
+NO_TABLES = "The tables of the inbox are missing, or a restore has not completed them."
 RESTORED_FIX = (
     "If the database was not restored, look for a failover. Effects outside of it may happen twice. If it lacks the"
     " changes of jobs, stop the service, and run `redbroker group seek QUEUE --to @TIME` with a time before the backup."
 )
 GAP_FIX = "If a backup of Redis or their sender still has these records, send them again."
+
+
+class Wait(NamedTuple):
+    """Why a member that has left does not join again yet."""
+
+    reason: str
+    remedy: str
+
+
+FOR_MEMBERS = Wait(
+    "its database has gone back, and it returns to there when its other members have left",
+    "Restart the members that have not noticed it, such as those of an earlier version.",
+)
+FOR_STORES = Wait(
+    "it cannot compare its offsets with its database, which may be away, or have no complete tables",
+    "Start the database, finish its restore, or create the tables.",
+)
 
 
 class Comparison(NamedTuple):
@@ -114,12 +130,17 @@ class GroupReturn:
         self._refusal_due_s = math.inf
 
     async def compare(self) -> Comparison | None:
-        """Compare the commits with the database. Return None on old tables. Raises the errors of both stores."""
+        """Compare the commits with the database. Return None on old tables.
+
+        Raises the errors of both stores, and LookupError if the group has had tables that are all gone.
+        """
         commits = await load_commits(self._engine, self._group, self._topic)
         seals = read_seals(commits)
         # Only now: a checkpoint is stored before its commit, so the database cannot seem behind by chance.
         stored = await self._rows.load([seal.build_row_id(partition) for partition, seal in seals.items()])
         if stored is None:
+            if seals and self._rows.table.lacks_served_table:
+                raise LookupError(NO_TABLES)
             return None
         lost_seals = {}
         for partition, seal in seals.items():
@@ -131,13 +152,6 @@ class GroupReturn:
                 lost_seals[partition] = seal
         return Comparison(commits, stored, find_database_id(seals, self._topic), lost_seals)
 
-    def refuse_other_database(self, comparison: Comparison) -> None:
-        """Raise INVALID_REQUEST if the group belongs to another database."""
-        if comparison.owner_id not in (None, comparison.stored.database_id):
-            command = format_command("group seek", self._group, options=["--topic", self._topic, "--to", "start"])
-            message = OTHER_DATABASE.format(group=self._group, topic=self._topic, command=command)
-            raise KafkaError(ErrorCode.INVALID_REQUEST, message)
-
     async def prepare(self) -> None:
         """Return when the member may join. Raises KafkaError if it is refused.
 
@@ -145,11 +159,11 @@ class GroupReturn:
         """
         key = TroubleKey(self._owner, "older database")
         try:
-            while not await self._try_to_settle():
+            while wait := await self._try_to_settle():
                 if not self.has_left:  # only a handover of partitions makes idle members look at their database
                     return
-                line = Line(log, logging.WARNING, "%s waits: %s.", self._name, WAITS)
-                self._troubles.note(key, "stopped", line, reason=WAITS, remedy=WAITS_FIX, count=0, quiet_s=20)
+                line = Line(log, logging.WARNING, "%s waits: %s.", self._name, wait.reason)
+                self._troubles.note(key, "stopped", line, reason=wait.reason, remedy=wait.remedy, count=0, quiet_s=20)
                 await asyncio.sleep(POLL_S)
             self._stamps_at_leaving = None
             self.is_in_doubt = False
@@ -167,29 +181,37 @@ class GroupReturn:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    async def _try_to_settle(self) -> bool:
-        """Return whether the commits fit the database now, after moving them if no member reads the topic."""
+    async def _try_to_settle(self) -> Wait | None:
+        """Make the commits fit the database, by moving them if no member reads the topic. Return what prevents that."""
+        self._rows.table.forget()  # the tables of a restore that still runs would seem those of another database
         try:
             comparison = await self.compare()
         except Exception as error:  # each driver has its own errors for a database that is away
             log.debug("%s: its commits cannot be compared with its database yet: %r", self._name, error)
             self.is_in_doubt = self.has_left
-            return False
+            return FOR_STORES
         if comparison is None:
-            return True
-        self.refuse_other_database(comparison)
+            return None
+        self._refuse_other_database(comparison)
         if not comparison.lost_seals:
-            return True
+            return None
         try:
             if self._topic in await self._engine.groups.list_read_topics(self._group):
                 self._refuse_copy(comparison)
-                return False
+                return FOR_MEMBERS
             await self._move(comparison)
         except KafkaError as error:
             if not error.retriable:
                 raise
-            return False
-        return True
+            return FOR_STORES
+        return None
+
+    def _refuse_other_database(self, comparison: Comparison) -> None:
+        """Raise INVALID_REQUEST if the group belongs to another database."""
+        if comparison.owner_id not in (None, comparison.stored.database_id):
+            command = format_command("group seek", self._group, options=["--topic", self._topic, "--to", "start"])
+            message = OTHER_DATABASE.format(group=self._group, topic=self._topic, command=command)
+            raise KafkaError(ErrorCode.INVALID_REQUEST, message)
 
     def _refuse_copy(self, comparison: Comparison) -> None:
         """Raise INVALID_REQUEST if a member has stored a checkpoint elsewhere since this one left, and stays."""

@@ -21,6 +21,7 @@ from redbroker.app.hosting.restarts import StartAgainError
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
+from redbroker.features.outbox.added_tables import is_lack_of
 from redbroker.features.outbox.checkpoint_rows import CheckpointRows, NextCheckpoint
 from redbroker.features.outbox.checkpoints import Checkpoint, Seal, add_seal, hash_group, parse_seal, split_metadata
 from redbroker.features.outbox.database import Database, describe_error
@@ -41,7 +42,6 @@ STORE_S = 5.0
 RETRY_S = 1.0
 LOOKS_S = (1.0, 3.0, 7.0, 15.0, 31.0)
 """When the database is checked after the last commit, or after a doubt. The looks then end, so that it can sleep."""
-NO_TABLES = "The database has no table redbroker_inbox. Fix: finish its restore, or create the tables."
 
 
 @dataclass(eq=False)
@@ -172,9 +172,13 @@ class GroupWatch:
             except MissingRowError:  # it may only have expired, so the next round asks the checkpoints
                 watched.witnesses.clear()
             except Exception as error:
-                if not (isinstance(error, OtherDatabaseError) or self._rows.table.note_error(error)):
+                is_elsewhere = isinstance(error, OtherDatabaseError) or self._rows.table.note_error(error)
+                if witness_id is not None and (is_elsewhere or is_lack_of("redbroker_inbox", error)):
+                    watched.witnesses.clear()  # a restore may have begun, and must cost the record no attempt
+                elif is_elsewhere:
+                    await self._stop_watching_tenants()
+                else:
                     raise
-                await self._stop_watching_tenants()
             finally:
                 self._note_committed(watched, key, guard)
 
@@ -319,8 +323,7 @@ class GroupWatch:
         while self._database_id is None and not self._has_many_databases and not self.is_leaving:
             comparison = await self._return.compare() if await self._rows.has_table() else None
             if comparison is None:
-                self._require_tables()
-                return False
+                return self._begin_without_table()
             if comparison.owner_id not in (None, comparison.stored.database_id):
                 self._leave()
             elif comparison.stored.database_id is None:
@@ -351,19 +354,17 @@ class GroupWatch:
         return True
 
     def _begin_without_table(self) -> bool:
-        """Forget all checkpoints, because their table is gone. Return False."""
-        self._require_tables()
+        """Forget all checkpoints, because their table is gone, or leave if the inbox is gone, too. Return False."""
+        has_seals = any(watched.seal for watched in self._partitions.values())
+        if self._rows.table.lacks_served_table and (has_seals or self._database_id is not None):
+            self._leave()  # after a restore, only the seals show what it lacks
+            return False
         self._database_id = None
         for watched in self._partitions.values():
             watched.seal = None
             watched.proof.clear()
             watched.witnesses.clear()
         return False
-
-    def _require_tables(self) -> None:
-        """Raise LookupError if the inbox is gone, too, as during a restore. Only the seals can show that afterwards."""
-        if self._rows.table.lacks_served_table and any(watched.seal for watched in self._partitions.values()):
-            raise LookupError(NO_TABLES)
 
     def _leave(self) -> None:
         if self.is_leaving:

@@ -6,6 +6,7 @@ import contextvars
 import logging
 import random
 import sqlite3
+import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,9 +16,9 @@ import sqlalchemy as sa
 
 from redbroker import Context, RedBroker, Retry
 from redbroker.app.handlers import committer
-from redbroker.features.outbox import added_tables, group_watch
+from redbroker.features.outbox import added_tables, group_return, group_watch
 from tests.features.outbox.billing_service import BOOKINGS, Billing, Books
-from tests.support.postgres import Postgres, connect
+from tests.support.postgres import INITDB, Postgres, connect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -163,8 +164,8 @@ async def test_old_tables_work_and_a_migration_needs_no_restart(
 async def test_a_database_without_any_tables_is_not_taken_for_one_with_old_tables(
     valkey: Server, books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(added_tables, "CHECK_S", 0)
-    billing = Billing(valkey.url, books.engine, partitions=1, retry=Retry(backoff="fixed", backoff_s=0.05))
+    monkeypatch.setattr(group_watch, "LOOKS_S", ())  # the next record finds it out, and has only one attempt
+    billing = Billing(valkey.url, books.engine, partitions=1, retry=Retry(attempts=1), dlq="orders.dlq")
     async with billing.app:
         await billing.send(range(5))
         await billing.wait_for_commits(5)
@@ -235,6 +236,34 @@ async def test_postgresql_is_restored_under_a_running_service(
         await asyncio.to_thread(copy_database, f"{url.database}_backup", url.database)
         await billing.send(range(20, 25))
         await books.wait_for(range(25))
+
+
+async def test_a_group_waits_until_pg_restore_has_loaded_all_tables(
+    valkey: Server, url: sa.URL, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(group_watch, "LOOKS_S", ())
+    monkeypatch.setattr(group_return, "POLL_S", 0.05)
+    books = Books(url, poolclass=sa.NullPool)
+
+    async def run(program: str, *options: str, stdin: bytes = b"") -> bytes:
+        command = [Path(INITDB).parent / program, f"--dbname={url.set(drivername='postgresql')}", *options]
+        return await asyncio.to_thread(subprocess.check_output, command, input=stdin)
+
+    async with Billing(valkey.url, books.engine).running() as billing:
+        await billing.send(range(10))
+        await billing.wait_for_commits(10)
+        dump = await run("pg_dump", "--format=custom")
+        await billing.send(range(10, 20))
+        await billing.wait_for_commits(20)
+        books.run("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        await run("pg_restore", "--section=pre-data", stdin=dump)
+        await billing.send(range(20, 25))
+        for section in ("data", "post-data"):
+            await asyncio.sleep(0.7)
+            assert (len(billing.calls), billing.failure) == (20, "")
+            await run("pg_restore", f"--section={section}", stdin=dump)
+        await books.wait_for(range(25))
+    assert not any("another database" in line for line in list_warnings(caplog))
 
 
 async def test_serializable_handlers_do_not_conflict_by_their_witnesses(valkey: Server, url: sa.URL) -> None:
