@@ -115,8 +115,9 @@ class GroupWatch:
                     await self._wake.wait()
             except TimeoutError:
                 del self._look_times_s[:1]
-                with contextlib.suppress(Exception):  # a statement that fails plans further looks
-                    await self._check()
+                if self._database_id is not None:  # before that, its calls and commits look
+                    with contextlib.suppress(Exception):  # a statement that fails plans further looks
+                        await self._check()
         raise StartAgainError
 
     def _plan_looks(self, kept_s: Sequence[float] = ()) -> None:
@@ -159,7 +160,7 @@ class GroupWatch:
         while True:
             # Without an id, the table is gone, and a witness is only from a call that has ended after that.
             witness_id = None if self._database_id is None else watched.witnesses.find(key)
-            is_watched = witness_id is not None or await self._check()
+            is_watched = witness_id is not None or await self._check_before_call(watched)
             if self.is_leaving:
                 await asyncio.Event().wait()
             if not is_watched:
@@ -189,6 +190,22 @@ class GroupWatch:
         if self.is_leaving:
             await asyncio.Event().wait()
         return await run_handler()
+
+    async def _check_before_call(self, watched: WatchedPartition) -> bool:
+        """Do what `_check` does. But a partition that has never been watched runs even if our statements fail.
+
+        The application's hooks may let a connection work only within a handler, where they know its tenant.
+        """
+        if self._database_id is not None or watched.seal is not None:
+            return await self._check()
+        if time.monotonic() - self._failed_s < RETRY_S:
+            return False
+        try:
+            return await self._check()
+        except Exception as error:
+            self._failed_s = time.monotonic()
+            log.debug("Group %r cannot identify its database: %s", self._subscription.group, describe_error(error))
+            return False
 
     def _note_committed(self, watched: WatchedPartition, key: object, guard: TransactionGuard) -> None:
         for row in guard.committed_rows:

@@ -182,12 +182,13 @@ async def test_a_database_without_any_tables_is_not_taken_for_one_with_old_table
         await books.wait_for(range(15))
 
 
+@pytest.mark.parametrize("default", [{"default": 0}, {}], ids=["a default tenant", "an error without a tenant"])
 async def test_a_hook_may_choose_the_database_of_a_tenant(
-    valkey: Server, books: Books, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    valkey: Server, books: Books, tmp_path: Path, caplog: pytest.LogCaptureFixture, default: dict[str, int]
 ) -> None:
     other_books = Books(tmp_path / "other.db", poolclass=sa.NullPool)
     paths = [books.engine.url.database, other_books.engine.url.database]
-    tenant = contextvars.ContextVar("tenant", default=0)
+    tenant = contextvars.ContextVar("tenant", **default)
     engine = sa.create_engine("sqlite://", creator=lambda: sqlite3.connect(paths[tenant.get()]), poolclass=sa.NullPool)
     billing = Billing(valkey.url, engine, partitions=1)
 
