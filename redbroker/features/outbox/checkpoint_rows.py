@@ -8,22 +8,28 @@ Both statements also look for the *proof*: rows that handlers have committed to 
 failover can lose these, and still have that checkpoint.
 """
 
+import asyncio
 import contextlib
 import functools
 import secrets
-from collections.abc import AsyncIterator, Collection, Mapping
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from typing import NamedTuple
 
 from redbroker.base.troubles import Troubles
 from redbroker.base.types import split_into_chunks
 from redbroker.features.outbox.added_tables import AddedTable
 from redbroker.features.outbox.checkpoints import Checkpoint
+from redbroker.features.outbox.connection import Rows, SqlConnection
+from redbroker.features.outbox.connector import Claim
 from redbroker.features.outbox.database import Database, Statements
 from redbroker.features.outbox.inbox_marks import DATABASE_ROW
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 
 PROOF_ROW = "proof"
 ROWS_AT_ONCE = 200
+OVERDUE_S = 1.0
+"""When a checkpoint has waited for so long, new calls wait for it."""
 CREATE_DATABASE_ID = f"""INSERT INTO redbroker_groups (id, stamp, progress) VALUES ('{DATABASE_ROW}', ?, '')
     ON CONFLICT DO NOTHING"""
 COUNT_PROOF = "SELECT count(*) FROM redbroker_inbox WHERE id IN ?"
@@ -61,6 +67,15 @@ class NextCheckpoint(NamedTuple):
     checkpoint: Checkpoint
 
 
+class FirstInPool(Statements):
+    """Statements that get the next free connection of a full pool. Behind all handlers, a commit would time out."""
+
+    async def _call[T](self, function: Callable[[SqlConnection], T]) -> T:
+        if not self._connector.prepare_claims():
+            return await self._connector.call(function)
+        return await self._connector.call_with_claim(function, Claim(may_open=False))
+
+
 class CheckpointRows:
     """The table of one inbox, for one run of its app. Its groups share a connection: each calls it within `use`.
 
@@ -70,7 +85,8 @@ class CheckpointRows:
     def __init__(self, database: Database, troubles: Troubles) -> None:
         self._database = database
         self.table = AddedTable("redbroker_groups", database, troubles)
-        self._statements = Statements(database)
+        self._statements = FirstInPool(database)
+        self._running_stores: dict[asyncio.Event, float] = {}  # when each has begun, by the event of its end
         self._user_count = 0
 
     @contextlib.asynccontextmanager
@@ -83,7 +99,7 @@ class CheckpointRows:
             self._user_count -= 1
             if not self._user_count:
                 statements = self._statements
-                self._statements = Statements(self._database)
+                self._statements = FirstInPool(self._database)
                 await statements.close()
 
     async def has_table(self) -> bool:
@@ -114,11 +130,28 @@ class CheckpointRows:
                 needed_stamp, checkpoint = checkpoints[row_id]
                 values += [row_id, needed_stamp, checkpoint.stamp, checkpoint.encode()]
             sql = _build_store(len(row_ids))
-            rows = await self.table.run(self._statements, sql, *values, database_id, list(proof), len(proof))
+            rows = await self._run_store(sql, *values, database_id, list(proof), len(proof))
             if rows is None:
                 return None
             stamps.update(rows)
         return stamps
+
+    async def wait_for_overdue_store(self) -> None:
+        """Wait for the oldest `store` if it is overdue. Calls that follow each other never leave it SQLite's lock."""
+        if not self._running_stores:
+            return
+        ended, began_s = next(iter(self._running_stores.items()))
+        if time.monotonic() - began_s >= OVERDUE_S:
+            await ended.wait()
+
+    async def _run_store(self, sql: str, *arguments: object) -> Rows | None:
+        ended = asyncio.Event()
+        self._running_stores[ended] = time.monotonic()
+        try:
+            return await self.table.run(self._statements, sql, *arguments)
+        finally:
+            del self._running_stores[ended]
+            ended.set()
 
 
 @functools.cache

@@ -154,6 +154,7 @@ class GroupWatch:
         """
         partition = TopicPartition(record.topic, record.partition)
         watched = self._watch(partition, record.offset)
+        await self._rows.wait_for_overdue_store()
         if self._subscription.options["inbox"] is None:
             return await self._call_unguarded(watched, run_handler)
         key = record.key if self._is_parallel else None

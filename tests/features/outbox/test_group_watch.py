@@ -7,6 +7,7 @@ import logging
 import random
 import sqlite3
 import subprocess
+import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ import sqlalchemy as sa
 
 from redbroker import Context, RedBroker, Retry
 from redbroker.app.handlers import committer
-from redbroker.features.outbox import added_tables, group_return, group_watch
+from redbroker.features.outbox import added_tables, checkpoint_rows, group_return, group_watch
 from tests.features.outbox.billing_service import BOOKINGS, Billing, Books
 from tests.support.postgres import INITDB, Postgres, connect
 from tests.support.servers import Server
@@ -265,6 +266,37 @@ async def test_a_group_waits_until_pg_restore_has_loaded_all_tables(
             await run("pg_restore", f"--section={section}", stdin=dump)
         await books.wait_for(range(25))
     assert not any("another database" in line for line in list_warnings(caplog))
+
+
+@pytest.mark.parametrize(("driver", "parallel"), [("pysqlite", 1), ("psycopg", 5)])
+async def test_commits_pass_handlers_that_keep_the_lock_or_the_pool_busy(
+    valkey: Server, url: sa.URL, monkeypatch: pytest.MonkeyPatch, parallel: int
+) -> None:
+    monkeypatch.setattr(checkpoint_rows, "OVERDUE_S", 0.05 if parallel == 1 else 60)
+    books = Books(url, pool_size=2 if parallel == 1 else 1, max_overflow=0)
+    billing = Billing(valkey.url, books.engine, partitions=1, parallel_by_key=parallel)
+
+    @sa.event.listens_for(books.engine, "after_cursor_execute")
+    def book_slowly(_connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
+        if "INTO bookings" in sql:
+            time.sleep(0.3)
+
+    call_counts = []
+    store = checkpoint_rows.CheckpointRows.store
+
+    async def count_calls_during_store(*arguments: Any) -> Any:
+        earlier_count = len(billing.calls)
+        try:
+            return await store(*arguments)
+        finally:
+            call_counts.append(len(billing.calls) - earlier_count)
+
+    monkeypatch.setattr(checkpoint_rows.CheckpointRows, "store", count_calls_during_store)
+    async with billing.app:
+        await billing.send(range(12))
+        await billing.wait_for_commits(12)
+    books.engine.dispose()
+    assert max(call_counts) <= 2, call_counts
 
 
 async def test_serializable_handlers_do_not_conflict_by_their_witnesses(valkey: Server, url: sa.URL) -> None:
