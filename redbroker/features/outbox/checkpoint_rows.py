@@ -102,6 +102,11 @@ class CheckpointRows:
                 self._statements = FirstInPool(self._database)
                 await statements.close()
 
+    async def reconnect(self) -> None:
+        """Make the next statement use a new connection."""
+        await self._statements.call(lambda db: db.discard())
+        await self._database.drop_pooled_connections()
+
     async def has_table(self) -> bool:
         """Return whether the table can be used. That rarely needs a statement."""
         return await self.table.check(self._statements)

@@ -158,6 +158,7 @@ class GroupWatch:
         if self._subscription.options["inbox"] is None:
             return await self._call_unguarded(watched, run_handler)
         key = record.key if self._is_parallel else None
+        has_reconnected = False
         while True:
             # Without an id, the table is gone, and a witness is only from a call that has ended after that.
             witness_id = None if self._database_id is None else watched.witnesses.find(key)
@@ -171,12 +172,14 @@ class GroupWatch:
             try:
                 with CURRENT_GUARD.set(guard):
                     return await run_handler()
-            except MissingRowError:  # it may only have expired, so the next round asks the checkpoints
-                watched.witnesses.clear()
             except Exception as error:
                 is_elsewhere = isinstance(error, OtherDatabaseError) or self._rows.table.note_error(error)
-                if witness_id is not None and (is_elsewhere or is_lack_of("redbroker_inbox", error)):
-                    watched.witnesses.clear()  # a restore may have begun, and must cost the record no attempt
+                is_misfit = is_elsewhere or isinstance(error, MissingRowError)
+                if witness_id is not None and (is_misfit or is_lack_of("redbroker_inbox", error)):
+                    watched.witnesses.clear()  # a restore, or a row that has expired: the next round finds out
+                elif is_misfit and not has_reconnected:  # the check may have reached a server that was replaced
+                    has_reconnected = True
+                    await self._rows.reconnect()
                 elif is_elsewhere:
                     await self._stop_watching_tenants()
                 else:

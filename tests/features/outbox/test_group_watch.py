@@ -183,6 +183,28 @@ async def test_a_database_without_any_tables_is_not_taken_for_one_with_old_table
         await books.wait_for(range(15))
 
 
+async def test_a_connection_that_still_leads_to_the_former_server_hides_no_restore(
+    valkey: Server, books: Books, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_watch, "LOOKS_S", ())
+    restored_books = Books(tmp_path / "restored.db", poolclass=sa.NullPool)
+    path = books.engine.url.database
+    engine = sa.create_engine(books.engine.url, creator=lambda: sqlite3.connect(path, check_same_thread=False))
+    async with Billing(valkey.url, engine, partitions=1).running() as billing:
+        await billing.send(range(5))
+        await billing.wait_for_commits(5)
+        restored_books.restore(books.save())
+        await billing.send(range(5, 10))
+        await billing.wait_for_commits(10)
+        engine.dispose()
+        with engine.connect():  # the pool takes turns, so each call gets the new connection, and each check this one
+            path = restored_books.engine.url.database
+            engine.connect().close()
+        await billing.send([10])
+        await restored_books.wait_for(range(11))
+    engine.dispose()
+
+
 @pytest.mark.parametrize("default", [{"default": 0}, {}], ids=["a default tenant", "an error without a tenant"])
 async def test_a_hook_may_choose_the_database_of_a_tenant(
     valkey: Server, books: Books, tmp_path: Path, caplog: pytest.LogCaptureFixture, default: dict[str, int]
