@@ -65,7 +65,7 @@ class Billing:
     def __init__(self, url: str, engine: sa.Engine, *, keep: str = "14d", partitions: int = 2, **options: Any) -> None:
         self.url = url
         self.app = RedBroker(url, service_name="billing")
-        self.orders = self.app.topic("orders", key=str, value=int, partitions=partitions)
+        self.orders = self.app.topic(options.pop("topic", "orders"), key=str, value=int, partitions=partitions)
         self.group = options.setdefault("group", "billing")
         self.bad: set[int] = set()
         self.calls: list[int] = []

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
-from redbroker import Connection, Retry, TopicPartition
+from redbroker import Connection, Context, RedBroker, Retry, TopicPartition
 from redbroker.app.handlers.commit import finished_retries
 from redbroker.features.outbox import group_return, group_watch, inbox_cleaner
 from redbroker.settings.config import Settings
@@ -232,6 +234,53 @@ async def test_a_dump_keeps_the_group_and_a_seek_begins_anew(
     async with Billing(valkey.url, books.engine).running() as continued:
         await continued.send([15])
         await books.wait_for([*range(5), 15])
+
+
+@pytest.mark.parametrize("has_own_topic", [False, True])
+async def test_each_tenant_has_a_database_with_its_own_group_or_topic(
+    valkey: Server, books: Books, preview_books: Books, caplog: pytest.LogCaptureFixture, has_own_topic: bool
+) -> None:
+    first = Billing(valkey.url, books.engine)
+    options = {"topic": "other-orders"} if has_own_topic else {"group": "other-billing", "formerly": False}
+    second = Billing(valkey.url, preview_books.engine, **options)
+    for numbers in (range(5), range(5, 10)):  # the second start finds the seals of both
+        async with first.app, second.app:
+            await first.send(numbers)
+            if has_own_topic:
+                await second.send(numbers)
+            await books.wait_for(range(numbers.stop))
+            await preview_books.wait_for(range(numbers.stop))
+    assert list_warnings(caplog) == []
+
+
+@dataclass
+class Paid:
+    number: int
+    type: Literal["paid"] = "paid"
+
+
+@dataclass
+class Shipped:
+    number: int
+    type: Literal["shipped"] = "shipped"
+
+
+async def test_skipped_types_are_no_restore(valkey: Server, books: Books, caplog: pytest.LogCaptureFixture) -> None:
+    billing = Billing(valkey.url, books.engine)
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", value=Paid | Shipped, partitions=1)
+
+    @orders.group("billing", inbox=app.inbox(books.engine)).on(Paid)
+    def book(event: Paid, ctx: Context) -> None:
+        billing.book(event.number, ctx)
+
+    for number in (0, 1):
+        async with app:
+            await orders.send(Paid(number))
+            await orders.send(Shipped(number))
+            await billing.wait_for_commits(2 * number + 2)
+    assert billing.calls == [0, 1]
+    assert list_warnings(caplog) == []
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
