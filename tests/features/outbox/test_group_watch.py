@@ -19,11 +19,45 @@ from redbroker import Context, RedBroker, Retry
 from redbroker.app.handlers import committer
 from redbroker.features.outbox import added_tables, checkpoint_rows, group_return, group_watch
 from tests.features.outbox.billing_service import BOOKINGS, Billing, Books
+from tests.support.outbox_engines import run_django
 from tests.support.postgres import INITDB, Postgres, connect
 from tests.support.servers import Server
+from tests.support.tools import need
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
+
+TABLES = ("bookings", "redbroker_inbox", "redbroker_groups")
+SAVE_TABLES = ";".join(f"CREATE TABLE saved_{table} AS TABLE {table}" for table in TABLES)
+RESTORE_TABLES = ";".join(f"DELETE FROM {table}; INSERT INTO {table} TABLE saved_{table}" for table in TABLES)
+DJANGO_SERVICE = """
+    from django.db import connection
+
+    app = RedBroker({storage!r})
+    orders = app.topic("orders", value=int, partitions=1)
+
+    @orders.subscribe(group="billing", inbox=app.inbox("default"))
+    def book(number: int) -> None:
+        connection.cursor().execute("INSERT INTO bookings (number) VALUES (%s)", [number])
+
+    async def book_all(numbers):
+        for number in numbers:
+            await orders.send(number)
+        while await asyncio.to_thread(count_bookings) < numbers.stop:
+            await asyncio.sleep(0.05)
+
+    def count_bookings():
+        with connection.cursor() as cursor:
+            return cursor.execute("SELECT count(*) FROM bookings").fetchone()[0]
+
+    async def main():
+        for numbers, sql in ((range(5), {save!r}), (range(5, 10), {restore!r}), (range(10, 15), "SELECT 1")):
+            async with app:
+                await book_all(numbers)
+            await asyncio.to_thread(lambda: connection.cursor().execute(sql))
+
+    asyncio.run(main())
+"""
 
 
 @pytest.fixture
@@ -260,6 +294,25 @@ async def test_postgresql_is_restored_under_a_running_service(
         await asyncio.to_thread(copy_database, f"{url.database}_backup", url.database)
         await billing.send(range(20, 25))
         await books.wait_for(range(25))
+
+
+async def test_a_group_returns_through_pgbouncer(valkey: Server, postgres: Postgres, url: sa.URL) -> None:
+    with postgres.pgbouncer(need("pgbouncer", "/usr/sbin/pgbouncer")) as port:
+        books = Books(url.set(port=port), poolclass=sa.NullPool, connect_args={"prepare_threshold": None})
+        async with Billing(valkey.url, books.engine).running() as billing:
+            for numbers, sql in ((range(10), SAVE_TABLES), (range(10, 20), RESTORE_TABLES)):
+                await billing.send(numbers)
+                await billing.wait_for_commits(numbers.stop)
+                books.run(sql)
+            await billing.send(range(20, 25))
+            await books.wait_for(range(25))
+
+
+def test_a_group_returns_with_django(valkey: Server, url: sa.URL) -> None:
+    books = Books(url, poolclass=sa.NullPool)
+    program = DJANGO_SERVICE.format(storage=valkey.url, save=SAVE_TABLES, restore=RESTORE_TABLES)
+    assert "its database has gone back" in run_django(url, program)
+    assert books.read() == list(range(15))
 
 
 async def test_a_group_waits_until_pg_restore_has_loaded_all_tables(
