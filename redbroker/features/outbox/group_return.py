@@ -56,7 +56,8 @@ VISIT_MS = 10_000
 OTHER_DATABASE = (
     "Group {group!r} does not start: it belongs to another database, so each would get a part of {topic}. Fix: give a"
     " preview or a test its own Redis or key_prefix. If the database has moved, bring its table redbroker_groups"
-    " along. To begin anew with this database, stop the group, and run `{command}`, or --to end, or --to @TIME."
+    " along. To begin anew with this database, stop the group, and run `{command}`, or --to end, or --to @TIME. If only"
+    " that table is new, as after a downgrade and an upgrade, --by 0 keeps the offsets."
 )
 COPY = (
     "Group {group!r} does not start: its database is an older copy of the one that a running member has. Fix: give a"
