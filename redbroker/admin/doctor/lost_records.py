@@ -16,7 +16,8 @@ CHECK_S = 5.0
 NAMED_MAX = 10
 PARTITIONS_MAX = 20_000
 ADVICE = (
-    "send them again if you still have their data, and find out why Redis has restarted or failed over without them."
+    "an outbox sends its events again by itself; send the others again if you still have their data, and find out"
+    " why Redis has restarted or failed over without them."
     f" This report ends after {SHOWN_DAYS} days"
 )
 

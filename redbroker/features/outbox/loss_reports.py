@@ -41,7 +41,8 @@ class LossReports:
         self._resent_counts[topic] += count
         total = self._resent_counts.total()
         topics = _join([f"{count:,} of {name}" for name, count in self._resent_counts.most_common()])
-        reason = f"Redis lacked {format_count(total, 'event')} ({topics}), so they are sent again with their ids"
+        events = format_count(total, "event")
+        reason = f"Redis has lacked {events} in all ({topics}), so they are sent again with their ids"
         message = "Redis lacks %s that the outbox has sent to %s. They are sent again, with their ids."
         line = Line(log, logging.WARNING, message, format_count(count, "event"), topic)
         self._note(RESENT_KEY, line, reason, RESENT_REMEDY, total)

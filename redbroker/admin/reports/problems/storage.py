@@ -205,7 +205,8 @@ def _find_emptying(state: StorageState) -> Iterator[Problem]:
         yield build(
             sentence="Redis was emptied",
             effect="All topics and groups were lost, by FLUSHALL or a lost disk.",
-            remedy="Stop workers and apps, and restore a backup. To continue without the data, dismiss this problem.",
+            remedy="Stop workers and apps, and restore a backup. To continue without one, run `redbroker outbox move`"
+            " for each outbox, and dismiss this problem.",
             fingerprint="emptied",  # if it happens again, the dismissal is lost, too
         )
 
@@ -221,7 +222,8 @@ def describe_losses(losses: Sequence[Loss]) -> Problem:
         sentence=f"Records of {join_names('topic', topics)} were lost",
         effect=f"In a restart or failover, Redis has lost {summarize_losses(losses)}."
         " They were the last ones written before Redis failed.",
-        remedy="Send them again if you still have their data, unless a stream has done that."
+        remedy="An outbox sends its events again by itself."
+        " Send the others again if you still have their data, unless a stream has done that."
         " Find out why Redis came back without them."
         f" Then end this report, which otherwise stays for {SHOWN_DAYS} days.",
         fix=FORGET_LOSSES,

@@ -191,7 +191,8 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
         fix = format_describe_command(facts, owner.group)
     elif owner.is_outbox and first.trouble.cause != OLD_TABLES:  # that may be about an inbox
         title = f"The outbox of service {name}"
-        fix = OUTBOX_COMMAND
+        if first.trouble.cause not in (RESENT, OLDER_LOSS):  # these events do not wait in the table
+            fix = OUTBOX_COMMAND
     count = sum(seen.trouble.amount for seen in troubles)
     effects = _list_reasons(troubles)
     if state == "skipped" and count:

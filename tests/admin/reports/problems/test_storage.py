@@ -51,6 +51,12 @@ def test_a_reader_learns_only_the_losses_of_its_topics() -> None:
     assert "secret" not in str(problem)
 
 
+def test_the_advice_after_a_loss_leaves_out_the_events_of_an_outbox() -> None:
+    """Sent by hand, they would get new ids, and count twice."""
+    [problem] = find_storage_problems(StorageState(losses=[Loss("orders", 0, offset=0, records=2, time_ms=0)]), TEAM)
+    assert problem["remedy"].startswith("An outbox sends its events again by itself. Send the others again")
+
+
 def test_services_report_while_a_master_without_the_metadata_is_down() -> None:
     assert not StorageState(masters=[WELL, Master("b:1", replies=False, has_metadata=False)]).stops_reports
 
