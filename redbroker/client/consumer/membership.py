@@ -337,14 +337,17 @@ class Membership:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, "Not all brokers know an assigned topic yet.")
 
     def _knows_topics(self, partitions: Partitions) -> bool:
-        return all(self._engine.topics.by_id(UUID(topic_id)) is not None for topic_id, _ in partitions)
+        topic_ids = {topic_id for topic_id, _ in partitions}
+        return all(self._engine.topics.by_id(UUID(topic_id)) is not None for topic_id in topic_ids)
 
     def _build_heartbeat(self) -> ConsumerHeartbeat:
         """Return the next heartbeat. The first one has all fields; later ones leave out what has not changed."""
         config = self._config
         is_joining = self.epoch == 0
         # A broker repeats the assignment of a lost response only if the next heartbeat has all fields.
-        sends_all_fields = is_joining or (self._engine.is_remote and self.last_error is not None)
+        may_have_lost_response = self._engine.is_remote and self.last_error is not None
+        # After a restore of Redis, the group can have this member and epoch with the topic that has replaced its own.
+        sends_all_fields = is_joining or may_have_lost_response or not self._knows_topics(self.owned)
         owned: Partitions | None
         if is_joining:
             owned = NO_PARTITIONS

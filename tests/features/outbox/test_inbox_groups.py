@@ -10,6 +10,8 @@ from redbroker import RedBroker
 from tests.features.outbox.billing_service import Billing, Books
 from tests.features.outbox.test_group_watch import books as books
 from tests.features.outbox.test_group_watch import list_warnings
+from tests.features.outbox.test_repairs import restore, save
+from tests.features.outbox.test_repairs import server as server
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -81,3 +83,17 @@ async def test_another_handler_of_the_app_stores_no_checkpoint_and_stays(valkey:
     assert mailed == list(range(21))
     with books.engine.connect() as db:
         assert db.scalar(sa.text("SELECT count(*) FROM redbroker_groups WHERE id LIKE '%/orders/0'")) == 1
+
+
+async def test_a_group_reads_on_when_a_backup_follows_an_empty_redis(server: Server, books: Books) -> None:
+    """The backup has the member with the same epoch, so the group sees no reason to repeat its assignment."""
+    async with Billing(server.url, books.engine).running() as billing:
+        await billing.send(range(10))
+        await billing.wait_for_commits(10)
+        snapshot = save(server)
+        server.flush()
+        await billing.send([10])
+        await books.wait_for(range(11))
+        await restore(server, snapshot)
+        await billing.send(range(11, 20))
+        await books.wait_for(range(20))
