@@ -33,7 +33,7 @@ from redbroker.features.outbox.handover import send_undeclared_rows
 from redbroker.features.outbox.lock import RelayLock
 from redbroker.features.outbox.ownership import Ownership
 from redbroker.features.outbox.pace import Pace
-from redbroker.features.outbox.reader import DUE, RowReader, read_rows
+from redbroker.features.outbox.reader import DUE, Row, RowReader, read_rows
 from redbroker.features.outbox.relay_statements import RelayStatements
 from redbroker.features.outbox.repairs import Repairs
 from redbroker.features.outbox.usage import OutboxUsage
@@ -352,14 +352,19 @@ class Relay(Runner):
             self._wakeups.stay_awake()
             return False
         began_s = time.monotonic()
-        is_idle = waiting_count <= 0 and not (self._backlog.failed or self._dispatcher.is_busy or self._pace.is_high)
-        read = self._reader.read_new(self._dispatcher.list_skipped(), waiting_count, is_idle=is_idle)
-        rows = await self._repairs.read_open(read)
+        rows = await self._repairs.read_open(self._read_new_rows(waiting_count))
         if rows:
             self._pace.note_read(began_s, len(rows))
-            self._wakeups.note_new_rows()
             await self._dispatcher.send(rows, ROUND_S)
         return bool(rows)
+
+    async def _read_new_rows(self, waiting_count: int) -> list[Row]:
+        """Read rows, and stay awake if there are any. One that must wait for a check can lack its notification, too."""
+        is_idle = waiting_count <= 0 and not (self._backlog.failed or self._dispatcher.is_busy or self._pace.is_high)
+        rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count, is_idle=is_idle)
+        if rows:
+            self._wakeups.note_new_rows()
+        return rows
 
     async def _send_undeclared_rows(self) -> float:
         """On standby, send the rows for which the sending relay lacks a declaration. Return the seconds to wait."""
