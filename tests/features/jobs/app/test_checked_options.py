@@ -234,8 +234,8 @@ async def test_what_only_workers_refuse_runs_directly_with_a_warning(
     ("options", "send_error", "outbox_error"),
     [
         ({"at": "tomorrow"}, ValueError, ValueError),
-        ({"headers": 5}, SerializationError, TypeError),
-        ({"headers": 5, "delay": 1}, TypeError, TypeError),
+        ({"headers": 5}, SerializationError, SerializationError),
+        ({"headers": 5, "delay": 1}, TypeError, SerializationError),
         ({"key": "\ud800"}, UnicodeEncodeError, SerializationError),
     ],
     ids=["at", "headers", "delayed headers", "key"],
