@@ -96,9 +96,9 @@ async def test_the_retries_of_bad_records_neither_join_nor_delay_new_ones() -> N
     warehouse = Warehouse(range(0, 100, 4))
     async with warehouse.app.test() as t:
         await warehouse.send(range(100))
-        await t.advance(0.5)
+        await t.advance(0.02)  # on a slow machine, the clock reaches its end while the batch is split
         warehouse.calls.clear()
-        await t.advance(0.49)
+        await t.advance(0.97)
         await warehouse.send(range(100, 110))
         await t.advance(0.1)
         assert sorted(warehouse.calls) == [*([number] for number in warehouse.refused), list(range(100, 110))]
