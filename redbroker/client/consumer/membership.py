@@ -346,8 +346,10 @@ class Membership:
         is_joining = self.epoch == 0
         # A broker repeats the assignment of a lost response only if the next heartbeat has all fields.
         may_have_lost_response = self._engine.is_remote and self.last_error is not None
-        # After a restore of Redis, the group can have this member and epoch with the topic that has replaced its own.
-        sends_all_fields = is_joining or may_have_lost_response or not self._knows_topics(self.owned)
+        # A restored Redis can know this member, with the same epoch, as the owner of an earlier topic of that name.
+        # The group then sees no change, and would not send that assignment.
+        owns_deleted_topic = not self._knows_topics(self.owned)
+        sends_all_fields = is_joining or may_have_lost_response or owns_deleted_topic
         owned: Partitions | None
         if is_joining:
             owned = NO_PARTITIONS

@@ -359,7 +359,10 @@ class Relay(Runner):
         return bool(rows)
 
     async def _read_new_rows(self, waiting_count: int) -> list[Row]:
-        """Read rows, and stay awake if there are any. One that must wait for a check can lack its notification, too."""
+        """Read new rows, and report them to the wakeups, which find out whether their notification was missing.
+
+        That includes the rows that `read_open` then holds back until their topic is checked.
+        """
         is_idle = waiting_count <= 0 and not (self._backlog.failed or self._dispatcher.is_busy or self._pace.is_high)
         rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count, is_idle=is_idle)
         if rows:

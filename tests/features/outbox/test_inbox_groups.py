@@ -1,4 +1,7 @@
-"""A group whose handler calls `is_new` follows its database, too. A handler that uses no inbox is left alone."""
+"""Groups after a restore of their database or of Redis.
+
+One whose handler calls `is_new` follows its database, too. A handler that uses no inbox is left alone.
+"""
 
 import asyncio
 from pathlib import Path
