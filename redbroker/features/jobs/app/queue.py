@@ -103,6 +103,8 @@ log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT = "10s"
 """Of a request."""
+REPLY_TYPES_MAX = 500
+"""A program may create a new class for each request."""
 SCHEDULE_RETRY_S = 1.0
 """The delay before schedules are stored again after an error."""
 
@@ -154,6 +156,7 @@ class Queue[V = bytes]:
             DRAIN_S if drain_s is None else to_seconds("drain_s", drain_s),
         )
         self._job_functions: list[JobFunction[..., Any, Any]] = []
+        self._reply_types: set[tuple[str, object]] = set()  # see `_note_reply_type`
         self._has_function_options = concurrency is not None or drain_s is not None
         self._uses_keys = options.limit.per_key_max > 0  # whether a job may need or get a key that it is not sent with
         self._stores_calls = False  # Django's backend sets this, to store the value of each job with its state
@@ -281,6 +284,11 @@ class Queue[V = bytes]:
         """
         target = self._find_target(function)
         return Any if target is None else find_result_type(target.function)
+
+    def _note_reply_type(self, function: str, reply: object = None) -> None:
+        """Note for `redbroker check` that this process reads what a function returns. `reply` is as in `request`."""
+        if len(self._reply_types) < REPLY_TYPES_MAX:
+            self._reply_types.add((function, reply))
 
     def _find_target(self, function: str) -> Target | None:
         """Return the function with this name and its options, or None if this process does not have it."""
@@ -573,6 +581,7 @@ class Queue[V = bytes]:
             key = self._build_key(value)
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         function = self._find_function_name(value)
+        self._note_reply_type(function, reply)
         target = self._functions_worker.targets.get(function)
         with IMPORT_LOCK:
             from redbroker.features.jobs.app.asking.caller import Request

@@ -505,6 +505,8 @@ class SentJob[R = Any]:
 def decode_function_result(sender: Sender, queue_name: str, function: str, stored: bytes) -> Any:
     """Decode a stored result to the type that a function of an app returns. Raises JobError if it is an error."""
     queue = sender.queues.get(queue_name)
+    if queue is not None:
+        queue._note_reply_type(function)
     try:
         return decode_result(stored, Any if queue is None else queue.result_type(function))
     except ValueError as error:
