@@ -3,11 +3,12 @@
 import functools
 import inspect
 import logging
-from annotationlib import Format
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterable
 from itertools import islice
-from types import SimpleNamespace
-from typing import Any, get_type_hints
+from typing import Any
+
+from redbroker.base.type_aliases import evaluate_strings, resolve_aliases
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ def is_generator_function(function: Any) -> bool:
 
 
 def resolve_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature of a function, with its annotations evaluated to types.
+    """Return the signature of a function, with its annotations evaluated to types without aliases.
 
     An annotation that names something undefined (at least so far) is returned as a string. A function that hides its
     parameters, as some in C do, gets `(*args, **kwargs)`. Raises TypeError for a partial with wrong arguments.
@@ -76,14 +77,23 @@ def resolve_signature(function: Callable[..., Any]) -> inspect.Signature:
     return signature.replace(parameters=parameters, return_annotation=return_annotation)
 
 
+def resolve_fields(cls: type) -> dict[str, Any]:
+    """Return the annotations of a class and its bases, evaluated as in `resolve_signature`."""
+    fields = {}
+    for base in reversed(cls.__mro__):
+        namespace = getattr(inspect.getmodule(base), "__dict__", {})
+        for name, annotation in get_annotations(base, format=Format.FORWARDREF).items():
+            fields[name] = _evaluate_annotation(annotation, annotation, namespace)
+    return fields
+
+
 def _evaluate_annotation(annotation: Any, source: Any, namespace: dict[str, Any] | None) -> Any:
     """Return the type that an annotation names in `namespace`.
 
     If it cannot be evaluated, return `source`, the annotation as it is written in the code, as a string.
     """
-    annotated = SimpleNamespace(__annotations__={"value": annotation})  # `get_type_hints` needs an object
     try:
-        return get_type_hints(annotated, namespace, include_extras=True)["value"]
+        return resolve_aliases(evaluate_strings(annotation, namespace))
     except Exception:  # for example, the type is imported only under `if TYPE_CHECKING`
         return str(source)
 

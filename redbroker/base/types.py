@@ -9,6 +9,8 @@ GROUP_ID_BYTES_MAX = 32_767
 """The longest string in Kafka's protocol. Flexible versions could contain a longer one."""
 AFTER_SET_HEADER = "rb-after-set"
 """The ids of the sets with a unique key whose final job this record is, or comes from. Each handler passes it on."""
+TAGS = ("kind", "type", "event_type", "tag")
+"""The fields in which a record usually names its type."""
 
 
 class TopicPartition(NamedTuple):

@@ -16,8 +16,8 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from pydantic_core import PydanticCustomError, from_json, to_json
 
 from redbroker.base.differences import describe_difference, has_form_as_lists
-from redbroker.base.type_tags import TAGS
-from redbroker.base.types import format_record_position
+from redbroker.base.type_aliases import resolve_aliases
+from redbroker.base.types import TAGS, format_record_position
 from redbroker.base.value_limits import limit_json_decoder
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
@@ -139,6 +139,7 @@ def make_serializer(annotation: Any) -> Serde:
         >>> decode(encode([1, 2]))
         [1, 2]
     """
+    annotation = resolve_aliases(annotation)
     if annotation is bytes:
         return BYTES
     if annotation is str:

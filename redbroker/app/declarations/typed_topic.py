@@ -15,6 +15,7 @@ from redbroker.app.values.value_types import find_undefined_name
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
+from redbroker.base.type_aliases import resolve_aliases
 from redbroker.client.config import warn_once
 from redbroker.client.keywords import SubscriptionSettings
 from redbroker.client.serializers import decode_record
@@ -113,6 +114,8 @@ class TypedTopic[K = bytes, V = bytes]:
     ) -> None:
         check_topic_argument("name", name)
         partitions = None if partitions is None else check_whole_number("partitions", partitions)
+        key = resolve_aliases(key)
+        value = resolve_aliases(value)
         self._owner = owner
         self._sender = owner.sender
         self._calls = owner.sender.calls

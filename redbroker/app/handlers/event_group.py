@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, overload
 from redbroker.app.calls.handler import Handler
 from redbroker.app.values.value_types import differs, format_type
 from redbroker.base.callables import is_decorated
+from redbroker.base.type_aliases import resolve_aliases
 
 if TYPE_CHECKING:
     from redbroker.app.calls.context import Context
@@ -42,6 +43,7 @@ class EventGroup:
         Raises TypeError if the topic does not have this type, or if the handler is annotated with another one. Raises
         ValueError if the group has a handler for it already, and RuntimeError if the app is running.
         """
+        kind = resolve_aliases(kind)
         if kind is not None and kind not in self._types.members:
             type_names = ", ".join(map(format_type, self._types.members))
             raise TypeError(

@@ -40,7 +40,7 @@ class EventTypes:
         schema: TopicSchema | None,
         has_deserializer: bool,
     ) -> None:
-        self.members = [member for member in members_of(value_type, with_aliases=True) if member is not NoneType]
+        self.members = [member for member in members_of(value_type) if member is not NoneType]
         self._decode = decode
         self._schema = schema
         self._has_deserializer = has_deserializer

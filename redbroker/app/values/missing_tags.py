@@ -66,7 +66,7 @@ class TagCheck:
 
 def build_tag_check(data_type: Any) -> TagCheck | None:
     """Return the check for a union, or None if the type needs none. With msgspec, a missing tag is always an error."""
-    members = [member for member in members_of(data_type, with_aliases=True) if member is not NoneType]
+    members = [member for member in members_of(data_type) if member is not NoneType]
     return TagCheck(members) if len(members) > 1 and not has_structs(data_type) else None
 
 

@@ -7,7 +7,7 @@ from pydantic.json_schema import JsonSchemaMode
 
 from redbroker.app.values.json_schemas import json_schema_of
 from redbroker.app.values.value_types import format_type
-from redbroker.base.type_tags import TAGS
+from redbroker.base.types import TAGS
 
 TYPE_WORDS = frozenset(
     {"type", "typename", "kind", "tag", "event", "action", "name", "op", "operation", "command", "verb", "subject"}

@@ -21,6 +21,7 @@ from pydantic import BaseModel, TypeAdapter
 from typing_extensions import is_typeddict  # that of `typing` does not know this module's TypedDict
 
 from redbroker.base.callables import is_decorated
+from redbroker.base.type_aliases import resolve_aliases
 
 PROMOTED = {(int, float), (int, complex), (float, complex)}
 """Type checkers accept the first for the second."""
@@ -37,6 +38,7 @@ def check_value_type(
     declared  the type of the values
     source    where they come from: "topic" or "queue"
     """
+    declared = resolve_aliases(declared)
     passed: Any = GenericAlias(list, declared) if batch else declared
     are_dataclasses = all(isinstance(cls, type) and dataclasses.is_dataclass(cls) for cls in (annotation, passed))
     is_wrong_job_class = source == "queue" and are_dataclasses and not issubclass(passed, annotation)
@@ -62,9 +64,9 @@ def _is_plain_annotation(function: Callable[..., Any], annotation: Any) -> bool:
     """
     try:
         parameters = inspect.signature(function, eval_str=True).parameters.values()
+        return annotation in [resolve_aliases(parameter.annotation) for parameter in parameters]
     except Exception:
         return False
-    return any(parameter.annotation == annotation for parameter in parameters)
 
 
 def find_undefined_name(data_type: Any) -> str | None:
@@ -122,16 +124,16 @@ def members_of(data_type: Any, with_aliases: bool = False) -> list[Any]:
 
     `with_aliases` also resolves aliases such as `type A = B | C`.
     """
+    if with_aliases:
+        data_type = resolve_aliases(data_type)
     if isinstance(data_type, NewType):
         return members_of(data_type.__supertype__)
-    if type(data_type).__name__ == "TypeAliasType" and with_aliases:
-        return members_of(data_type.__value__, with_aliases=True)
     if get_origin(data_type) is Annotated:
-        return members_of(get_args(data_type)[0], with_aliases)
+        return members_of(get_args(data_type)[0])
     if get_origin(data_type) in (Union, UnionType):
         members = []
         for argument in get_args(data_type):
-            members += members_of(argument, with_aliases)
+            members += members_of(argument)
         return members
     return [data_type]
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from redbroker.base.type_tags import TAGS
+from redbroker.base.types import TAGS
 
 
 class Named:

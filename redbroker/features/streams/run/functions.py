@@ -162,8 +162,6 @@ def _includes_none(annotation: Any) -> bool | None:
         return _includes_none(get_args(annotation)[0])
     if origin in (Union, UnionType):
         return any(map(_includes_none, get_args(annotation)))
-    if hasattr(annotation, "__value__"):  # an alias of a `type` statement
-        return _includes_none(annotation.__value__)
     return annotation in (None, NoneType)
 
 

@@ -13,6 +13,7 @@ from pydantic import GetPydanticSchema, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
 from redbroker.base.differences import describe_difference, has_form_as_lists, has_repeated_key, is_form, iter_objects
+from redbroker.base.type_aliases import resolve_aliases
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type
 from redbroker.features.jobs.app.values.tagged_json import (
     RefusedValue,
@@ -39,6 +40,7 @@ class ValueCodec:
     """
 
     def __init__(self, annotation: Any, *, is_annotated: bool = True) -> None:
+        annotation = resolve_aliases(annotation)
         self._is_annotated = is_annotated
         self._plain = build_adapter(build_plain_schema, annotation)
         self._tagged = build_adapter(build_tagged_schema, annotation)

@@ -11,6 +11,7 @@ The application knows the types of its topics, those that its functions name, an
 processes know the same. A stored name is only looked up among them: nothing is imported.
 """
 
+import contextlib
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -28,6 +29,7 @@ from pydantic_core import from_json, to_json
 
 from redbroker.base.advice import Advice
 from redbroker.base.callables import resolve_signature
+from redbroker.base.type_aliases import resolve_aliases
 from redbroker.client.values.serdes import JSON, TEXT, Serde, StringSerde, encode_json
 from redbroker.client.values.windowed_key import (
     TYPE_PREFIX,
@@ -448,7 +450,7 @@ def get_annotated_types(annotated: Any, name: str | None = None) -> list[Any]:
     With `name`, return only that annotation, or its arguments if it has some: `A | B` gives A and B.
     """
     try:
-        annotations = get_type_hints(annotated)
+        annotations = {field: resolve_aliases(hint) for field, hint in get_type_hints(annotated).items()}
     except Exception:  # for example, a name that is only imported for type checkers
         if not isinstance(annotated, type | FunctionType | MethodType):
             return []
@@ -485,7 +487,8 @@ def find_referenced_objects(function: Any) -> Iterator[Any]:
     for module in modules:  # for `module.Class`, the code has both names
         referenced += [vars(module)[name] for name in names if name in vars(module)]
     for item in referenced:
-        yield item
+        with contextlib.suppress(TypeError):  # an alias of types that only type checkers know
+            yield resolve_aliases(item)
         if not isinstance(item, type):
             yield from get_annotated_types(item)
 

@@ -7,6 +7,7 @@ has the object. To decode, it passes them: `app.query("counts", key=Route)`.
 from collections.abc import Callable
 from typing import Any, get_args, get_origin
 
+from redbroker.base.type_aliases import resolve_aliases
 from redbroker.client.values.serdes import Serde
 from redbroker.client.values.windowed_key import (
     TYPE_PREFIX,
@@ -59,8 +60,8 @@ class QueryTypes:
 
     def __init__(self, types: Types, key_type: Any, value_type: Any) -> None:
         self._serializer = types._serializer
-        self._key_type = key_type
-        self._value_type = value_type
+        self._key_type = resolve_aliases(key_type)
+        self._value_type = resolve_aliases(value_type)
         for checked_type in (key_type, value_type):
             if checked_type is not None:
                 self._serializer(checked_type)
