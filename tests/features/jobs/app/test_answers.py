@@ -1,17 +1,27 @@
 """Requests and their answers in `app.test()`."""
 
 import asyncio
+import errno
+import json
+import pickle
 import threading
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+from uuid import UUID
 
+import msgspec
 import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
+from pydantic import BaseModel, Field, SecretStr, TypeAdapter, ValidationError
 from sqlalchemy import MetaData, create_engine
 
 from redbroker import Job, RedBroker, RequestFailed, RequestTimeout, Retry, outbox_tables
+from redbroker.features.jobs.app.answers import decode_answer, encode_answer
 
 pytestmark = pytest.mark.slow
 
@@ -29,6 +39,61 @@ class OutOfStock(Refused):
 @dataclass(frozen=True)
 class TooMany(Exception):
     limit: int
+
+
+class Reason(Enum):
+    CLOSED = 1
+
+
+class Point(NamedTuple):
+    x: Decimal
+
+
+class Shelf(msgspec.Struct, rename="camel"):
+    top_left: Point
+
+
+@dataclass(frozen=True)
+class Line:
+    reason: Reason
+    shelf_id: UUID
+
+
+class Basket(BaseModel):
+    lines: tuple[Line, ...] = Field(alias="Lines")
+
+
+type Culprit = Basket | Shelf
+
+
+@dataclass(slots=True)
+class Rejected(Refused):
+    culprits: list[Culprit]
+    hint: str | None = None
+
+
+class Closed(Refused):
+    def __init__(self, reason: Reason) -> None:
+        self.reason = reason
+
+
+class SoldOut(Refused):
+    def __new__(cls, *args: str, product: str) -> SoldOut:
+        return super().__new__(cls, *args)
+
+    def __init__(self, *args: str, product: str) -> None:
+        self.product = product
+
+    def __str__(self) -> str:
+        return f"{self.product} is sold out"
+
+
+def pass_on(error: Exception, *answers: type[Exception]) -> Any:
+    """Return an error after it is encoded and decoded. Both sides declare `answers`, or else its class."""
+    answers = answers or (type(error),)
+    stored = encode_answer(error, answers)
+    assert stored is not None
+    return decode_answer(stored, answers)
 
 
 async def ask(error: Exception, *, worker: Any, caller: Any) -> BaseException:
@@ -51,6 +116,73 @@ async def test_an_answer_has_its_class_arguments_and_attributes() -> None:
     answer = await ask(OutOfStock("apple", left=2), worker=(Refused,), caller=(Refused, OutOfStock))
     assert (type(answer), str(answer), vars(answer)) == (OutOfStock, "2 of apple are left", {"left": 2})
     assert await ask(TooMany(5), worker=(TooMany,), caller=(TooMany,)) == TooMany(5)
+
+
+VALUES = [Decimal("1.50"), datetime(2026, 5, 1, tzinfo=UTC), UUID(int=7), (1, {2}), b"\xff", 1 << 70, float("inf")]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        Refused(*VALUES, {1: None}, {"$tuple": []}, [{"$date": "no date"}]),
+        OutOfStock("apple", left=VALUES),
+        Closed(Reason.CLOSED),
+        SoldOut(product="pear"),
+        Rejected([Basket(Lines=(Line(Reason.CLOSED, UUID(int=7)),)), Shelf(Point(Decimal(1)))]),
+        OSError(errno.ENOENT, "No such file", Path("prices.csv")),
+        OSError("no number"),
+        KeyError(("apple", 2)),
+        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid start byte"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_an_answer_arrives_as_it_was_raised(error: Exception) -> None:
+    def describe(error: Exception) -> str:
+        values = [getattr(error, name, None) for name in dir(error) if not name.startswith("__")]
+        return repr((type(error), str(error), [value for value in values if not callable(value)]))
+
+    assert describe(pass_on(error)) == describe(error)
+
+
+def test_an_answer_that_arrives_as_its_base_class_keeps_its_text() -> None:
+    answer = pass_on(SoldOut(product="pear"), Refused)
+    assert (type(answer), str(answer), vars(answer)) == (Refused, "pear is sold out", {"product": "pear"})
+    answer = pass_on(SoldOut("today", product="pear"), Refused)
+    assert isinstance(answer, Refused)
+    assert (repr(answer), str(answer)) == ("Refused('today')", "pear is sold out")
+    assert vars(pickle.loads(pickle.dumps(answer))) == {"product": "pear"}
+
+
+def test_a_class_that_needs_its_constructor_arrives_as_its_base_class() -> None:
+    with pytest.raises(ValidationError) as raised:
+        TypeAdapter(int).validate_python("many")
+    answer = pass_on(raised.value, ValidationError, ValueError)
+    assert (type(answer), str(answer)) == (ValueError, str(raised.value))
+    assert "Fix: add its base class to answers=" in str(pass_on(raised.value))
+
+
+def test_a_caller_creates_only_the_classes_that_its_answer_names() -> None:
+    assert pass_on(Closed(Reason.CLOSED), Refused).reason == 1
+    assert pass_on(Refused(Line(Reason.CLOSED, UUID(int=7)))).args == ({"reason": 1, "shelf_id": UUID(int=7)},)
+
+
+def test_a_field_that_only_a_later_version_knows_is_plain_json() -> None:
+    stored = encode_answer(Closed(Reason.CLOSED), (Closed,))
+    assert stored is not None
+    assert vars(decode_answer(stored.replace(b"1", b"2"), (Closed,))) == {"reason": 2}
+
+
+def test_an_answer_sends_no_secret_and_no_foreign_object() -> None:
+    assert pass_on(Refused(SecretStr("hunter2"))).args == ("**********",)
+    assert pass_on(AttributeError("no price", obj={"password": "hunter2"})).obj is None
+
+
+def test_the_stored_form_has_plain_json_that_is_enough_to_read_it() -> None:
+    plain = {"classes": ["Refused"], "message": "1.50", "args": ["1.50"], "attributes": {}}
+    stored = encode_answer(Refused(Decimal("1.50")), (Refused,))
+    assert stored is not None
+    assert json.loads(stored[1:]).items() >= plain.items()
+    assert decode_answer(b"!" + json.dumps(plain).encode(), (Refused,)).args == ("1.50",)
 
 
 async def test_a_caller_gets_only_classes_that_it_has_declared() -> None:
