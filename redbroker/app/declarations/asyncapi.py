@@ -62,14 +62,14 @@ class Document:
             key_payload = None
             if not key_encoding.schema:
                 key_payload = self._describe_encoding(f"{name}.key", key_type, key_encoding).get("payload")
-            members = members_of(topic.value_type, with_aliases=True)
+            members = members_of(topic.value_type)
             message_types = [member for member in members if member is not NoneType]
             if value_encoding.schema or not all(map(fields_of, message_types)):
                 message_types = [topic.value_type]  # only a union of record classes has a message for each member
             for message_type in message_types:
                 type_name = format_type(message_type)
                 content = self._describe_encoding(f"{name}.{type_name}", message_type, value_encoding)
-                description = _read_docstring(message_type) if fields_of(message_type) else None
+                description = read_docstring(message_type) if fields_of(message_type) else None
                 bindings = _kafka_bindings(key=key_payload)
                 self.add_message(name, message_type, type_name, description=description, **content, bindings=bindings)
 
@@ -106,15 +106,24 @@ class Document:
         self._schemas[key] = as_draft_7(schema, pointer)
         return {"$ref": pointer}
 
-    def add_message(self, topic: str, selector: Any, name: str, **fields: Any) -> None:
-        """Add a message to the channel of a topic. Operations find it by `selector`: a type, or a function's name."""
+    def add_message(self, topic: str, selector: Any, name: str, **fields: Any) -> Json:
+        """Add a message to the channel of a topic, and return a reference to it.
+
+        Operations find it by `selector`: a type, or a function's name.
+        """
         messages = self.channels[topic].setdefault("messages", {})
         key = _make_unique_key(name, messages)
         messages[key] = _without_empty(name=name, **fields)
+        reference = {"$ref": f"#/channels/{topic}/messages/{key}"}
         if isinstance(selector, type | str):
-            self._message_references[topic, selector] = {"$ref": f"#/channels/{topic}/messages/{key}"}
+            self._message_references[topic, selector] = reference
+        return reference
 
-    def add_receive(self, topic: str, group: str, selector: Any, function: Any) -> None:
+    def find_message(self, topic: str, selector: Any) -> Json | None:
+        """Return a reference to the message that was added with this `selector`, or None."""
+        return self._message_references.get((topic, selector))
+
+    def add_receive(self, topic: str, group: str, selector: Any, function: Any, reply: Json | None = None) -> None:
         """Add the operation with which a group reads a topic.
 
         `selector` says which messages it reads: a type of event, the name of a job function, or Any for all.
@@ -124,22 +133,24 @@ class Document:
             name += f".{selector}"
         elif selector is not Any:
             name += f".{format_type(selector)}"
-        message = self._message_references.get((topic, selector))
+        message = self.find_message(topic, selector)
         self._unread_topics.discard(topic)
         key = _make_unique_key(name, self._operations)
         self._operations[key] = _without_empty(
             action="receive",
             channel={"$ref": f"#/channels/{topic}"},
             messages=[message] if message else None,
-            description=_read_docstring(function) if function else None,
+            reply=reply,
+            description=read_docstring(function) if function else None,
             bindings=_kafka_bindings(groupId={"type": "string", "enum": [group]}),
         )
 
-    def add_sends(self, *topics: str | None) -> None:
+    def add_sends(self, *topics: str | None, reply: Json | None = None) -> None:
         """Add an operation that sends to each of these topics, and its channel if that is missing. None is skipped."""
         for topic in filter(None, topics):
             self.channels.setdefault(topic, {"address": topic})
-            self._operations[f"send.{topic}"] = {"action": "send", "channel": {"$ref": f"#/channels/{topic}"}}
+            operation = _without_empty(action="send", channel={"$ref": f"#/channels/{topic}"}, reply=reply)
+            self._operations.setdefault(f"send.{topic}", operation)
 
 
 def _without_empty(**fields: Any) -> Json:
@@ -160,7 +171,7 @@ def _make_unique_key(name: str, used_keys: Container[str]) -> str:
     return key
 
 
-def _read_docstring(class_or_function: Any) -> str | None:
+def read_docstring(class_or_function: Any) -> str | None:
     """Return the docstring that the user wrote. None if Python has generated it: that of a dataclass shows defaults."""
     if isinstance(class_or_function, functools.partial):
         class_or_function = class_or_function.func

@@ -6,6 +6,7 @@ import re
 import runpy
 import subprocess
 import sys
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,8 @@ from jsonschema import Draft7Validator
 
 from redbroker.app.commands.asyncapi import command
 from redbroker.app.declarations.asyncapi import Document
+from redbroker.features.jobs.app.answers import encode_answer
+from redbroker.features.jobs.app.job_results import encode_result
 from tests.support.npm import installed
 from tests.support.programs import build_warm_command
 from tests.support.tools import fetched
@@ -87,6 +90,19 @@ orders.subscribe(group="audit")(functools.partial(bill, password="hunter2"))
 def resize(tree: Tree, job: Job, *sizes: int, token: str = "hunter2"):
     """Makes it small."""
 app.queue("mails", value=Paid).worker(bill)
+@dataclass
+class TooDear(Exception):
+    """The price is above the limit."""
+    limit: Decimal
+    tree: Tree
+prices = app.queue("prices", priorities=True, answers=(TooDear,))
+@prices.function(name="quote", answers=(KeyError,))
+def quote(product: str) -> Tree: ...
+@prices.function(name="reserve")
+def reserve(product: str) -> None: ...
+@app.queue("locks").worker
+def lock(name: bytes) -> functools.partial: ...
+app.queue("stock", value=str, answers=(KeyError,))
 app.stream("clicks").repartition(name="inner").to("views")
 '''
 
@@ -143,6 +159,31 @@ def test_encoded_values_match_their_message_and_no_other(service: Path, printed:
     job = names["resize"].signature.encode((names["leaf"], 1, 2), {})
     assert matches("images", job) == ["resize"]
     assert matches("images", job.replace(b"resize", b"other")) == matches("images", job.replace(b'"1.5"', b"[]")) == []
+
+
+def test_replies_and_answers_match_their_message_and_no_other(service: Path, printed: str) -> None:
+    found = json.loads(printed)
+    names = runpy.run_path(str(service))
+    channel = found["channels"]["prices:replies"]
+    assert channel["address"] is None
+
+    def matches(function: str, stored: bytes | None) -> list[str]:
+        assert stored is not None
+        references = found["operations"][f"receive.prices.prices.{function}"]["reply"]["messages"]
+        messages = [channel["messages"][reference["$ref"].rpartition("/")[2]] for reference in references]
+        value = json.loads(stored[1:] or b"null")
+        return [message["name"] for message in messages if Draft7Validator(found | message["payload"]).is_valid(value)]
+
+    too_dear = names["TooDear"]
+    answers = (too_dear, KeyError)
+    assert matches("quote", encode_result(names["leaf"], names["Tree"])) == ["quote.reply"]
+    assert matches("quote", encode_answer(too_dear(Decimal("1.5"), names["leaf"]), answers)) == ["TooDear"]
+    assert matches("quote", encode_answer(too_dear([], names["leaf"]), answers)) == []
+    assert matches("quote", encode_answer(KeyError("plum"), answers)) == ["KeyError"]
+    assert matches("reserve", encode_answer(KeyError("plum"), answers)) == []
+    assert matches("reserve", encode_result(None, Any)) == ["reserve.reply"]
+    with_reply = {name.split(".")[1] for name, operation in found["operations"].items() if "reply" in operation}
+    assert with_reply == {"prices", "stock"}
 
 
 def test_each_reference_has_a_target_and_each_schema_is_valid(printed: str) -> None:
