@@ -3,12 +3,15 @@
 The versions that run count. If none runs, the one that has run last does.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, NotRequired, TypedDict
 
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.engine.reports.declarations import (
+    REPLY_KINDS,
     Entry,
+    EntryPart,
+    PartKind,
     Role,
     SeenManifest,
     Send,
@@ -37,6 +40,17 @@ UNREADABLE = "the group cannot be read now"
 HAS_SENT = "it has sent"
 
 
+class PartRow(TypedDict):
+    """A `Part` of a declaration. `shape` is for `decode_shape`: None if it has none, and empty if it is lost."""
+
+    kind: PartKind
+    name: str
+    shape: str | None
+    names: list[str]
+    address: str
+    is_inherited: bool
+
+
 class DeclarationRow(TypedDict):
     """A `Declaration` of a version of a service. Each row with the role "send" is of a sender: see `evidence`."""
 
@@ -56,6 +70,8 @@ class DeclarationRow(TypedDict):
     evidence: str
     inbox_ms: NotRequired[int]
     """A worker of 0.12.0 does not report it."""
+    parts: NotRequired[list[PartRow]]
+    """Missing or empty if a process of 0.12.0 has stored or reported the declaration."""
 
 
 class UndeclaredRow(TypedDict):
@@ -140,9 +156,11 @@ async def load_declarations(engine: Engine, extensions: ReportExtensions, reques
     idle_rows = await _load_rows(engine, idle_uses)
     for row in idle_rows:
         row["evidence"] = ""
+    rows = await _load_rows(engine, uses)
+    await _inherit_replies(engine, rows, manifests)
     report: DeclarationsReport = {
         "topics": topics,
-        "declarations": await _load_rows(engine, uses),
+        "declarations": rows,
         "idle_senders": idle_rows,
         "undeclared": _list_undeclared(uses),
         "sees_all_groups": request.sees_group("*") and len(facts.groups) == len(all_facts.groups),
@@ -311,7 +329,7 @@ def _iterate_entries(uses: Sequence[Use]) -> Iterator[tuple[Version, SeenManifes
 
 async def _load_rows(engine: Engine, uses: Sequence[Use]) -> list[DeclarationRow]:
     """Return a row for each type that these versions declare for their topics, with its stored shape."""
-    keys = {(stored.owner, entry.shape) for _, stored, entry in _iterate_entries(uses) if entry.shape}
+    keys = {(stored.owner, name) for _, stored, entry in _iterate_entries(uses) for name in entry.list_shapes()}
     shapes = await load_shapes(engine.activity, keys)
     rows: list[DeclarationRow] = []
     for version, stored, entry in _iterate_entries(uses):
@@ -331,9 +349,51 @@ async def _load_rows(engine: Engine, uses: Sequence[Use]) -> list[DeclarationRow
             "is_queue": entry.is_queue,
             "evidence": (entry.evidence or HAS_SENT) if entry.role == "send" else "",
             "inbox_ms": entry.inbox_ms,
+            "parts": [_build_part_row(part, stored.owner, shapes) for part in entry.parts],
         }
         rows.append(row)
     return rows
+
+
+def _build_part_row(part: EntryPart, owner: str, shapes: Mapping[tuple[str, str], bytes]) -> PartRow:
+    shape = shapes.get((owner, part.shape), b"").decode(errors="replace")
+    return {
+        "kind": part.kind,
+        "name": part.name,
+        "shape": shape if part.shape else None,
+        "names": list(part.names),
+        "address": part.address,
+        "is_inherited": False,
+    }
+
+
+async def _inherit_replies(engine: Engine, rows: Sequence[DeclarationRow], manifests: Sequence[SeenManifest]) -> None:
+    """Add to each row of a sender that has read no reply so far those that the last caller of its service has read.
+
+    A process learns them only when it calls, which may be weeks after its start. `manifests` has the newest first.
+    """
+
+    def identify(row: DeclarationRow) -> tuple[str, str, str]:
+        return row["service"], row["topic"], row["name"] if row["tag_field"] == "function" else ""
+
+    last_replies: dict[tuple[str, str, str], tuple[str, list[EntryPart]]] = {}
+    for stored in manifests:
+        for entry in stored.manifest.entries:
+            replies = [part for part in entry.parts if part.kind in REPLY_KINDS]
+            if entry.role == "send" and replies:
+                function = entry.name if entry.tag_field == "function" else ""
+                last_replies.setdefault((stored.manifest.service, entry.topic, function), (stored.owner, replies))
+    senders = [row for row in rows if row["role"] == "send" and row["parts"]]
+    callers = {identify(row) for row in senders if any(part["kind"] in REPLY_KINDS for part in row["parts"])}
+    for row in senders:
+        if identify(row) in callers or identify(row) not in last_replies:
+            continue
+        owner, replies = last_replies[identify(row)]
+        shapes = await load_shapes(engine.activity, {(owner, part.shape) for part in replies if part.shape})
+        for part in replies:
+            part_row = _build_part_row(part, owner, shapes)
+            part_row["is_inherited"] = True
+            row["parts"].append(part_row)
 
 
 def _list_undeclared(uses: Sequence[Use]) -> list[UndeclaredRow]:

@@ -33,13 +33,15 @@ if TYPE_CHECKING:
 REGISTRY_WAIT_S = 10.0
 SAMPLES_MAX = 500
 NO_OFFSET = -1
+IN_OUTBOX = -2
+"""The offset of a record that is still a row of the outbox."""
 START = Position("start")
 
 Positions = Mapping[TopicPartition, GroupPosition]
 
 
 class Undecodable(NamedTuple):
-    """A record that the app cannot decode. A delayed job or event has a negative offset."""
+    """A record that the app cannot decode. One that is delayed, or in the outbox, has a negative offset."""
 
     record: ConsumerRecord
     error: Exception
@@ -53,7 +55,7 @@ class Backlog:
     group: str
     records_max: int
     decoder: Callable[[ConsumerRecord], object]
-    """Returns the class of the value, if it has one. Raises for a record that the app cannot decode."""
+    """Returns the type of the event, if it has one. Raises for a record that the app cannot decode."""
     is_queue: bool = False
     decoded_count: int = 0
     delayed_count: int = 0
@@ -83,6 +85,8 @@ class Backlog:
 
     def name_record(self, record: ConsumerRecord, article: str = "A") -> str:
         """Return the position of a record, or what it is if it has none yet."""
+        if record.offset == IN_OUTBOX:
+            return f"{article} row of the outbox"
         if record.offset < 0:
             return f"{article} delayed {'job' if self.is_queue else 'event'}"
         return format_record_position(record.topic, record.partition, record.offset)
@@ -114,8 +118,9 @@ async def decode_group_backlog(
     """Decode what waits for a subscription: its retries, which are the oldest, its delayed events, and its topic."""
     topic = declared.topics[subscription.topic.name]
 
-    def decode(record: ConsumerRecord) -> type:
-        return type(decode_with_type(subscription, record)[1].value)
+    def decode(record: ConsumerRecord) -> object:
+        event_type, decoded = decode_with_type(subscription, record)
+        return type(decoded.value) if event_type is Any else event_type
 
     backlog = Backlog(topic.name, subscription.group, records_max, decode)
     try:
@@ -150,6 +155,25 @@ async def decode_stream_backlog(cluster: Cluster, topic: TypedTopic[Any, Any], g
     except KafkaError as error:
         backlog.problems.append(error.message)
     return backlog
+
+
+async def load_outbox(declared: Declarations, records_max: int) -> Any:
+    """Return the `WaitingRecords` in the app's outbox for its own readers, or None if there can be none."""
+    topics = {subscription.topic.name for subscription in declared.subscriptions}
+    topics |= {topic for queue in declared.queues.values() if queue.workers for topic in queue.options.topics}
+    if declared.streams is not None:
+        topics.update(declared.streams.list_outer_topics()[0])
+    if declared.outbox is None or not topics:
+        return None
+    return await declared.outbox._load_waiting(topics, records_max)
+
+
+def decode_outbox(backlog: Backlog, outbox: Any, topics: Sequence[str]) -> None:
+    """Decode the records for these topics in a result of `load_outbox`."""
+    for topic in topics:
+        backlog.decode([record._replace(offset=IN_OUTBOX) for record in outbox.records[topic]])
+        if topic in outbox.problems and outbox.problems[topic] not in backlog.problems:
+            backlog.problems.append(outbox.problems[topic])
 
 
 async def _decode_delayed_events(cluster: Cluster, topic: TypedTopic[Any, Any], backlog: Backlog) -> None:

@@ -2,12 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.checking.backlog import parse_object
 from redbroker.app.checking.deploy_order import advise_rename
 from redbroker.app.checking.findings import select_matching
 from redbroker.app.checking.parties import get_shape
+from redbroker.app.checking.renames import ONE_BY_ONE, find_renamed, list_tags
 from redbroker.app.checking.results import Result, name_reader
 from redbroker.app.shapes.compare import Finding, decide_verdict
 from redbroker.base.units import format_count
@@ -43,6 +45,7 @@ def judge_backlog(backlog: Backlog, parties: TopicParties | None, disclosure: Di
         new_readers = [party for party in parties.new_readers if party.group == backlog.group]
     if not backlog.is_queue:
         findings += _find_lost_fields(backlog, old_readers, new_readers, disclosure)
+        findings += _find_skipped_events(backlog, old_readers, new_readers, disclosure)
     findings += [Finding("Some records", "unknown", f"cannot be read: {problem}") for problem in backlog.problems]
     if backlog.is_cut or (backlog.has_more_delayed and not backlog.is_queue):
         findings.append(Finding("Further records", "unknown", "wait. Raise --records to decode them"))
@@ -53,6 +56,8 @@ def judge_backlog(backlog: Backlog, parties: TopicParties | None, disclosure: Di
     waiting = format_count(backlog.decoded_count, "waiting job" if backlog.is_queue else "waiting record")
     if backlog.undecodable:
         summary = f"{reader} of this app cannot read {len(backlog.undecodable):,} of {waiting}"
+    elif any(finding.kind == "renamed" for finding in findings):
+        summary = f"{reader} of this app skips waiting records"
     elif verdict == "breaks":
         summary = f"{reader} of this app loses a field of waiting records"
     elif backlog.decoded_count:
@@ -63,6 +68,21 @@ def judge_backlog(backlog: Backlog, parties: TopicParties | None, disclosure: Di
     if verdict != "breaks":
         return result
     return replace(result, order=ORDER, steps=advise_rename(old_readers, new_readers[0]) if new_readers else ())
+
+
+def _find_skipped_events(
+    backlog: Backlog, old_readers: Sequence[Party], new_readers: Sequence[Party], disclosure: Disclosure
+) -> list[Finding]:
+    """Return the types of waiting events that the deployed version handles, and the new one may know by another tag."""
+    findings: dict[str, Finding] = {}
+    tag_fields = {read.tag_field for party in old_readers for read in party.types if read.tags}
+    for record, tag_field in product(backlog.samples.values(), tag_fields):
+        waiting_tags = {str(parse_object(record).get(tag_field))}
+        for tag, new_tags in find_renamed(list_tags(old_readers), list_tags(new_readers), waiting_tags).items():
+            sentence = f"is {tag}, which is no longer handled, while {new_tags} is new. {ONE_BY_ONE}"
+            example = disclosure.read_example(record)
+            findings.setdefault(tag, Finding(backlog.name_record(record), "renamed", sentence, example))
+    return list(findings.values())
 
 
 def _find_lost_fields(

@@ -4,12 +4,19 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.client import make_cluster
 from redbroker.admin.reports import catalog
-from redbroker.app.checking.backlog import Backlog, decode_group_backlog, decode_stream_backlog
+from redbroker.app.checking.backlog import (
+    Backlog,
+    decode_group_backlog,
+    decode_outbox,
+    decode_stream_backlog,
+    load_outbox,
+)
 from redbroker.app.checking.backlog_verdict import judge_backlog
 from redbroker.app.checking.disclosure import Disclosure
 from redbroker.app.checking.idle_senders import check_idle_senders
 from redbroker.app.checking.pairs import check_pairs
 from redbroker.app.checking.parties import TopicParties, find_parties
+from redbroker.app.checking.replies import Code, check_replies
 from redbroker.app.checking.results import Result
 from redbroker.app.checking.sample_verdict import judge_sample
 from redbroker.app.checking.samples import load_sample
@@ -89,6 +96,8 @@ async def _compare_types(
         parties.sample = await load_sample(cluster, queue.options.topics if queue else [topic])
         parties_by_topic[topic] = parties
         pair_results = [*check_pairs(parties), *check_idle_senders(parties)]
+        if queue is not None:
+            pair_results += check_replies(parties, Code(queue.result_type, declared.module_name))
         if parties.new_sender is not None and not report["sees_all_groups"]:
             pair_results.append(_build_unknown(topic, HIDDEN_GROUPS, is_read=False))
         results += pair_results
@@ -133,6 +142,7 @@ def _build_unknown(topic: str, reason: str, *, is_read: bool) -> Result:
 
 async def _decode_backlogs(cluster: Cluster, declared: Declarations, records_max: int) -> list[Backlog]:
     """Decode what waits for each subscription, each queue with functions, and each declared source of streams."""
+    outbox = await load_outbox(declared, records_max)  # first, because its rows move to the cluster
     backlogs = []
     for subscription in declared.subscriptions:
         backlog = await decode_group_backlog(cluster, declared, subscription, records_max)
@@ -146,4 +156,8 @@ async def _decode_backlogs(cluster: Cluster, declared: Declarations, records_max
         for name in sorted(declared.topics.keys() & sources):
             topic = declared.topics[name]
             backlogs.append(await decode_stream_backlog(cluster, topic, declared.application_id, records_max))
+    if outbox is not None:
+        for backlog in backlogs:
+            topics = declared.queues[backlog.topic].options.topics if backlog.is_queue else [backlog.topic]
+            decode_outbox(backlog, outbox, topics)
     return backlogs

@@ -5,8 +5,10 @@ from typing import NamedTuple
 
 from redbroker.app.checking.changed_fields import ChangedFields, find_changed_fields
 from redbroker.app.checking.findings import select_matching
+from redbroker.app.checking.keys import compare_keys
 from redbroker.app.checking.parties import Party, get_shape
 from redbroker.app.checking.results import join_names
+from redbroker.app.checking.samples import Sample
 from redbroker.app.shapes.compare import Finding, compare
 
 NAMED_FIELDS_MAX = 10
@@ -57,7 +59,8 @@ def advise_reader(
         _describe_sender_step(senders, findings),
         f"When {reader.group} has handled the older records, deploy this version.",
     )
-    if _can_read_new_form(old_readers, reader):
+    is_renamed = any(finding.kind == "renamed" for finding in findings)
+    if not is_renamed and _can_read_new_form(old_readers, reader):
         alternative = f" Or give {new_fields} a default." if new_fields else ""
         return Advice(f"Deploy {services} first.{alternative}", later_steps)
     if new_fields:
@@ -106,6 +109,8 @@ def _name_new_required(findings: Sequence[Finding], changes: ChangedFields) -> s
 
 def _can_read_new_form(old_readers: Sequence[Party], reader: Party) -> bool:
     """Return whether the deployed readers accept all that the new one does, and lose no field with it."""
+    if any(finding.is_break for old in old_readers for finding in compare_keys(reader, old, Sample())):
+        return False
     for read in reader.types:
         for old_read in select_matching(read, old_readers):
             if compare(get_shape(read), get_shape(old_read)).verdict == "breaks":

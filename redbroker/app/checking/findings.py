@@ -108,7 +108,7 @@ def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterato
         if history.sample is not None:
             findings = _compare_with_sample(sent, read, history.sample, earlier)
         for old_read in select_matching(read, history.readers):
-            findings += _find_renamed_defaults(written, get_shape(old_read), get_shape(read))
+            findings += find_renamed_defaults(written, get_shape(old_read), get_shape(read))
         for finding in findings:
             is_argument = reader.has_functions and "." not in finding.path.removeprefix(f"{read.name}.")
             takes_default = finding.kind in ("takes_default", "may_take_default")
@@ -146,7 +146,7 @@ def _drop_removed_options(written: Shape, read: Shape) -> tuple[Shape, list[str]
     return Shape((root, *other_nodes)), [field.name for field in removed]
 
 
-def _find_renamed_defaults(written: Shape, old_read: Shape, read: Shape) -> list[Finding]:
+def find_renamed_defaults(written: Shape, old_read: Shape, read: Shape) -> list[Finding]:
     """Return the new fields of a reader that take their default, if it also stops reading one that is sent.
 
     That looks like a rename, which would lose the value silently. `old_read` is the deployed version of the reader.

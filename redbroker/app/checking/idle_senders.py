@@ -8,8 +8,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.app.checking.findings import History, compare_parties
+from redbroker.app.checking.keys import compare_keys
 from redbroker.app.checking.pairs import VERBS, is_spared, name_service
 from redbroker.app.checking.parties import is_explained
+from redbroker.app.checking.renames import find_renamed_events
 from redbroker.app.checking.results import Result, name_reader
 from redbroker.app.shapes.compare import Finding
 
@@ -62,10 +64,14 @@ def _compare_unsent_types(
     breaks are reported.
     """
     own_shapes = [sent.shape for party in counterparts for sent in party.types]
-    findings = []
-    for sent in sender.types:
-        if _has_known_sender(sent, parties):
-            continue
+    unsent_types = [sent for sent in sender.types if not _has_known_sender(sent, parties)]
+    if not unsent_types:
+        return []
+    findings = find_renamed_events(history.senders, sender, reader)
+    findings += find_renamed_events(history.readers, reader, replace(sender, types=unsent_types))
+    if sender.is_own or reader.is_own:  # another reader may well read the keys as `str` or `bytes`
+        findings += [finding for finding in compare_keys(sender, reader, parties.sample) if finding.is_break]
+    for sent in unsent_types:
         for finding in compare_parties(replace(sender, types=[sent]), reader, history):
             is_unchanged = not finding.is_break and sent.shape in own_shapes
             if not is_unchanged and finding not in findings:

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.checking.deploy_order import advise_reader, advise_sender
 from redbroker.app.checking.findings import History, compare_parties, doubt_values, rejects_values
+from redbroker.app.checking.keys import compare_keys
 from redbroker.app.checking.parties import is_explained
+from redbroker.app.checking.renames import find_renamed_events, find_renamed_in_sample
 from redbroker.app.checking.results import Result, join_names, name_reader
 from redbroker.app.shapes.compare import Finding, decide_verdict
 
@@ -30,7 +32,7 @@ def check_pairs(parties: TopicParties) -> list[Result]:
     senders = [sender for sender in parties.senders if sender.is_running or not sender.is_own]
     for reader in parties.new_readers:
         results += _check_as_reader(senders, reader, parties)
-    return _keep_worst(results)
+    return keep_worst(results)
 
 
 def is_spared(reader: Party) -> bool:
@@ -49,6 +51,8 @@ def _check_as_sender(sender: Party, reader: Party, parties: TopicParties) -> Res
     # is no certain break, because this app need not send the new values yet.
     if findings and sends_back and not rejects_values(returning_senders, parties.new_readers):
         findings = doubt_values(findings, sender, "this version does not send that yet")
+    findings += compare_keys(sender, reader, parties.sample, old_senders)
+    findings += find_renamed_events(old_senders, sender, reader) or find_renamed_in_sample(sender, reader, parties)
     verdict = decide_verdict(findings)
     reader_name = name_reader(reader.group, is_queue=reader.is_queue)
     if reader.is_own or reader.service:
@@ -108,6 +112,8 @@ def _compare_as_reader(
         # certain break, because that service may have stopped sending the removed values.
         if not rejects_values([parties.new_sender], returning_readers):
             findings = doubt_values(findings, sender, f"{name_service(sender)} no longer sends that")
+    findings += compare_keys(sender, reader, parties.sample)
+    findings += find_renamed_events(old_readers, reader, sender)
     return findings
 
 
@@ -117,7 +123,7 @@ def name_service(party: Party) -> str:
     return f"service {party.service}" if party.service else "an unnamed client"
 
 
-def _keep_worst(results: Sequence[Result]) -> list[Result]:
+def keep_worst(results: Sequence[Result]) -> list[Result]:
     """Remove repeated results, and the safe ones of a service that has another version with findings."""
 
     def identify(result: Result) -> tuple[str, str, str]:

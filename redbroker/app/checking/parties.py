@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 from redbroker.admin.reports.declarations import NEVER_DECLARED_CODE, explain_undeclared
 from redbroker.app.checking.samples import Sample, Sent, match_fields
 from redbroker.app.declarations.listing import Declaration
+from redbroker.app.declarations.parts import Part
 from redbroker.app.shapes.shape import Shape, decode_shape, make_unknown_shape
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports.declarations import DeclarationRow, DeclarationsReport
+    from redbroker.admin.reports.declarations import DeclarationRow, DeclarationsReport, PartRow
 
 
 @dataclass
@@ -134,9 +135,15 @@ def _group_rows(topic: str, rows: Sequence[DeclarationRow]) -> list[Party]:
             tag_field=row["tag_field"],
             tags=tuple(row["tags"]),
             is_queue=row["is_queue"],
+            parts=tuple(map(_decode_part, row.get("parts", ()))),
         )
         party.types.append(declaration)
     return list(parties.values())
+
+
+def _decode_part(row: PartRow) -> Part:
+    shape = None if row["shape"] is None else decode_shape(row["shape"].encode())
+    return Part(row["kind"], row["name"], shape, tuple(row["names"]), row["address"], row["is_inherited"])
 
 
 def _list_deployed(topic: str, report: DeclarationsReport) -> list[Party]:

@@ -8,6 +8,7 @@ from redbroker.app.checking.backlog_verdict import SHOWN_FAILURES_MAX
 from redbroker.app.checking.deploy_order import advise_rename
 from redbroker.app.checking.pairs import VERBS
 from redbroker.app.checking.parties import get_shape, is_explained
+from redbroker.app.checking.renames import find_renamed, list_tags
 from redbroker.app.checking.results import Result, name_reader
 from redbroker.app.checking.samples import Sent, match_fields
 from redbroker.app.shapes.compare import Finding, decide_verdict
@@ -112,6 +113,10 @@ def _check_record(
         sentence = f"fails: {disclosure.describe_failure(sent.record, error)}"
         yield Finding(backlog.name_record(sent.record), "rejected", sentence, disclosure.read_example(sent.record))
         return
+    for old_read in [read for party in old_readers for read in party.types if read.tags and sent.is_of(read)]:
+        sent_tags = {str(sent.value[old_read.tag_field])}
+        for tag, new_tags in find_renamed(list_tags(old_readers), list_tags([reader]), sent_tags).items():
+            yield Finding(tag, "unknown", f"is no longer handled, while {new_tags} is new. It may be a rename")
     old_fields = _match_paths(sent, old_readers)
     new_fields = _match_paths(sent, [reader])
     dropped_paths = [path for path, is_present in old_fields.items() if is_present and path not in new_fields]

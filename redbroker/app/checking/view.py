@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 MARKS = {"safe": "✓", "unknown": "?", "breaks": "✗"}
 """In the order of the output, so that the breaks are at the end of a pipeline's log."""
-JSON_KINDS = {"may_be_missing": "missing", "may_take_default": "unknown"}
+JSON_KINDS = {"may_be_missing": "missing", "renamed": "missing", "may_take_default": "unknown"}
 """The kinds that only the rules distinguish, each with the wider kind that users' scripts get for it."""
 SHOWN_FINDINGS_MAX = 10
 EXAMPLE_CHARACTERS_MAX = 300

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.app.declarations.parts import Part, declare_key, explain_encoding
 from redbroker.app.shapes.describe import describe_read, describe_written
 from redbroker.app.shapes.shape import Shape
 from redbroker.app.values.tag_fields import find_tag_field
@@ -29,8 +30,9 @@ class Declaration:
     shape       of a value, or of the arguments of a job function. If it is None, `reason` says why
     tag_field   the field that names the type of a record. It is "function" for a job function
     tags        the values of that field. A reader without tags gets every record; one with tags only those
-    evidence    what in the code shows that the app sends: "to=", "a schedule" or "a stream". Else empty
+    evidence    what in the code shows that the app sends: "to=", "a schedule", "a reply" or "a stream". Else empty
     inbox_ms    how long the inbox of a reader remembers an event; 0 without an inbox
+    parts       its key, and for a queue its replies and answers. Empty if a process of 0.12.0 has stored it
     """
 
     role: Role
@@ -44,6 +46,7 @@ class Declaration:
     is_queue: bool = False
     evidence: str = ""
     inbox_ms: int = 0
+    parts: tuple[Part, ...] = ()
 
 
 class Tagging(NamedTuple):
@@ -131,6 +134,7 @@ def declare_type(role: Role, topic: TypedTopic[Any, Any], *, group: str = "", me
         name=format_type(value_type),
         shape=None if reason else describe(role, value_type),
         reason=reason,
+        parts=(declare_key(topic, writes=role == "send"),),
     )
 
 
@@ -142,10 +146,8 @@ def describe(role: Role, annotation: Any) -> Shape:
 def _explain_missing_shape(topic: TypedTopic[Any, Any]) -> str:
     """Return why the type of a topic does not say what its records have. Empty if it does."""
     _, encoding = topic._encodings
-    if encoding.schema is not None:
-        return "it uses a schema registry, which checks its own rules"
-    if encoding.serializer or encoding.deserializer:
-        return "it has its own serializer or deserializer"
+    if reason := explain_encoding(encoding):
+        return reason
     if topic.value_type in OPEN_TYPES:
         return "it declares no type with fields for the values"
     return ""

@@ -8,6 +8,7 @@ from redbroker.app.shapes.rules import UNCERTAIN_KINDS, FindingKind, Problem, Ru
 from redbroker.app.shapes.shape import TOO_LARGE, UNREADABLE, Shape
 
 Verdict = Literal["safe", "breaks", "unknown"]
+WHOLE_VALUE = "The value"
 
 
 @dataclass(frozen=True)
@@ -36,15 +37,19 @@ class Comparison:
     findings: tuple[Finding, ...] = ()
 
 
-def compare(written: Shape, read: Shape, *, earlier: Sequence[Shape] | None = None) -> Comparison:
+def compare(
+    written: Shape, read: Shape, *, earlier: Sequence[Shape] | None = None, checks_none: bool = False
+) -> Comparison:
     """Return whether a reader can read all that a sender can write.
 
     A reader's field with a default that the sender lacks is a break if the reader no longer gets it, and safe if it is
     new. `earlier` shows which it is: it is what senders have written so far. Without it, each such field is a break.
+
+    `checks_none`: a whole value of None must fit the reader's type, as a reply must. That of a record need not.
     """
     try:
         rules = Rules(written, read, earlier)
-        problems = rules.find_problems()
+        problems = rules.find_problems(checks_none=checks_none)
     except TooManySteps, RecursionError:
         return _make_unknown(TOO_LARGE)
     except TypeError, ValueError, ArithmeticError:  # a stored limit has the wrong type
@@ -61,9 +66,9 @@ def decide_verdict(findings: Sequence[Finding]) -> Verdict:
 
 
 def _make_finding(problem: Problem) -> Finding:
-    path = ".".join(filter(None, (problem.owner, *problem.path))) or "The value"
+    path = ".".join(filter(None, (problem.owner, *problem.path))) or WHOLE_VALUE
     return Finding(path, problem.kind, problem.sentence, problem.example if problem.is_break else None)
 
 
 def _make_unknown(shape: Shape) -> Comparison:
-    return Comparison("unknown", (Finding("The value", "unknown", f"cannot be compared: {shape.unknown_reason}"),))
+    return Comparison("unknown", (Finding(WHOLE_VALUE, "unknown", f"cannot be compared: {shape.unknown_reason}"),))

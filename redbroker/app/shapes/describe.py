@@ -5,7 +5,7 @@ Nothing here raises: what cannot be known is an unknown shape, or an unknown par
 
 from collections.abc import Callable, Iterable
 from inspect import Parameter
-from typing import Any, get_origin
+from typing import Any, ClassVar, get_origin, get_type_hints
 
 from pydantic import TypeAdapter
 
@@ -24,6 +24,25 @@ def describe_written(annotation: Any) -> Shape:
 def describe_read(annotation: Any) -> Shape:
     """Return what the decoder accepts for a type."""
     return _build_shape(lambda table: _describe_value(table, annotation, writes=False))
+
+
+def describe_reply(annotation: Any, *, writes: bool) -> Shape:
+    """Return what a job function can return, or what its caller accepts. That is JSON, also for a `str`."""
+    return _build_shape(lambda table: _describe_json(table, annotation, writes=writes))
+
+
+def describe_attributes(error_class: type[Exception], *, writes: bool) -> Shape:
+    """Return the attributes of an exception, as far as the annotations of its class or constructor show them."""
+
+    def describe_root(table: NodeTable) -> Node:
+        annotations = get_type_hints(error_class) or get_type_hints(error_class.__init__)
+        fields = []
+        for name, annotation in annotations.items():
+            if name != "return" and ClassVar not in (annotation, get_origin(annotation)):
+                fields.append(Field(name, (name,), table.add(_describe_json(table, annotation, writes=writes))))
+        return Node("record", error_class.__name__, fields=tuple(fields))
+
+    return _build_shape(describe_root)
 
 
 def describe_arguments(

@@ -26,6 +26,7 @@ FindingKind = Literal[
     "may_take_default",  # the reader takes a default, and it is not known whether it has got the field so far
     "forbidden",  # the reader rejects a field that it does not know
     "rejected",  # the reader rejects a value
+    "renamed",  # a type of event or an answer seems to get a name that the other side does not know
     "unknown",  # anything else that is not proven to be safe
 ]
 """What was found. Verdicts depend only on this, so the sentence beside it can be reworded freely."""
@@ -75,10 +76,10 @@ class Rules:
         self._examples: dict[int, Any] = {}  # by the id of the sender's node
         self._steps = 0
 
-    def find_problems(self) -> list[Problem]:
+    def find_problems(self, *, checks_none: bool = False) -> list[Problem]:
         """Return up to `PROBLEMS_MAX` problems, with the breaks first. Raises TooManySteps."""
         root = self._written.nodes[0]
-        if root.kind != "union":
+        if root.kind != "union" or checks_none:
             return self._compare(root, self._read.nodes[0])
         # A whole value of None is not written as JSON, and each decoder passes it on.
         members = [member for member in self._list_written(root) if member != NULL]

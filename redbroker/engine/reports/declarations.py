@@ -9,7 +9,7 @@
 
 import hashlib
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
 import orjson
 
@@ -20,11 +20,25 @@ if TYPE_CHECKING:
     from redbroker.engine.reports.activity import Activity
 
 Role = Literal["send", "read"]
+PartKind = Literal["key", "raw_key", "custom_key", "windowed_key", "reply", "raw_reply", "answer"]
+"""A raw part has no type: a key is any bytes, and a reply any JSON. A custom key has a serializer or a schema."""
+KEY_KINDS = ("key", "raw_key", "custom_key", "windowed_key")
+REPLY_KINDS = ("reply", "raw_reply")
 MANIFEST_BYTES_MAX = 256 << 10
 STORED_SHAPE_BYTES_MAX = 64 << 10
 SHAPES_AT_ONCE = 8
 SENT_TOPICS_MAX = 200
 HASH_CHARACTERS = 24
+
+
+class EntryPart(NamedTuple):
+    """A `Part` of a declaration. `shape` is the hash of its shape, or empty if it has none."""
+
+    kind: PartKind
+    name: str
+    shape: str
+    names: tuple[str, ...]
+    address: str
 
 
 class Entry(NamedTuple):
@@ -41,6 +55,11 @@ class Entry(NamedTuple):
     is_queue: bool = False
     evidence: str = ""
     inbox_ms: int = 0
+    parts: tuple[EntryPart, ...] = ()
+
+    def list_shapes(self) -> list[str]:
+        """Return the hashes of its own shape, and of those of its parts."""
+        return [shape for shape in (self.shape, *(part.shape for part in self.parts)) if shape]
 
 
 class Manifest(NamedTuple):
@@ -89,7 +108,7 @@ def build_manifest(service: str, entries: Sequence[Entry]) -> Manifest:
     kept_entries = []
     free_bytes = MANIFEST_BYTES_MAX - 4_096  # the rest is for the service and the version
     for part in parts.values():
-        size = len(orjson.dumps(list(map(tuple, part))))
+        size = len(orjson.dumps(part, default=tuple))
         if size <= free_bytes:
             free_bytes -= size
             kept_entries += part
@@ -99,8 +118,7 @@ def build_manifest(service: str, entries: Sequence[Entry]) -> Manifest:
 
 def encode_manifest(manifest: Manifest) -> bytes:
     """Return a manifest as JSON."""
-    entries = list(map(tuple, manifest.entries))
-    return orjson.dumps({"service": manifest.service, "version": manifest.version, "entries": entries})
+    return orjson.dumps(manifest._asdict(), default=tuple)
 
 
 def decode_manifest(text: bytes) -> Manifest | None:
@@ -132,7 +150,17 @@ def _decode_entry(row: Any) -> Entry | None:
             has_strings = all(isinstance(text, str) for text in (topic, group, name, shape, reason, field, how, *tags))
             if has_strings and bool(group) == (role == "read"):
                 inbox_ms = rest[0] if rest and isinstance(rest[0], int) else 0  # 0.12.0 does not store it
-                return Entry(role, topic, group, name, shape, reason, field, tuple(tags), is_queue, how, inbox_ms)
+                entry = Entry(role, topic, group, name, shape, reason, field, tuple(tags), is_queue, how, inbox_ms)
+                part_rows = rest[1] if len(rest) > 1 and isinstance(rest[1], list) else []  # nor these
+                return entry._replace(parts=tuple(filter(None, map(_decode_part, part_rows))))
+    return None
+
+
+def _decode_part(row: Any) -> EntryPart | None:
+    """Return a part of an entry, or None if it is malformed, or has a kind that only a later version knows."""
+    match row:
+        case [kind, str(name), str(shape), list(names), str(address), *_] if kind in get_args(PartKind):
+            return EntryPart(kind, name, shape, tuple(map(str, names)), address)
     return None
 
 
@@ -157,7 +185,7 @@ async def store_declarations(
     has_too_many = len(shapes) > SHAPES_AT_ONCE or len(sent_topics) > SENT_TOPICS_MAX
     if has_too_many or len(text) > MANIFEST_BYTES_MAX or any(len(shape) > STORED_SHAPE_BYTES_MAX for shape in shapes):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The declarations are too large.")
-    hashes = {entry.shape for entry in manifest.entries if entry.shape}
+    hashes = {shape for entry in manifest.entries for shape in entry.list_shapes()}
     for shape in shapes:
         if compute_hash(shape) in hashes:
             await activity.store_cluster_report("shapes", owner, compute_hash(shape), shape)

@@ -2,7 +2,7 @@
 
 import itertools
 import json
-from collections.abc import Coroutine, Sequence
+from collections.abc import Collection, Coroutine, Sequence
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Unpack, overload
@@ -31,9 +31,10 @@ from redbroker.settings.config import SettingsError
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.features.jobs.app.blocking_queue import SendOptions
-    from redbroker.features.outbox import relay
+    from redbroker.features.outbox import relay, waiting_records
 else:
     relay = LateModule("redbroker.features.outbox.relay")
+    waiting_records = LateModule("redbroker.features.outbox.waiting_records")
 
 Later = Coroutine[Any, Any, str]
 INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) SELECT"
@@ -193,6 +194,10 @@ class Outbox:
     def _find_lost_events(self) -> None:
         """Report the events of forgotten sessions now, and not when Python frees them. `app.test()` ends with this."""
         self._database.find_lost_events()
+
+    async def _load_waiting(self, topics: Collection[str], records_max: int) -> waiting_records.WaitingRecords:
+        """Return the rows for these topics as records, which `redbroker check` decodes."""
+        return await waiting_records.load_waiting_records(self._database, topics, records_max)
 
     def _add_task(self, db: Any, task: DjangoTask, args: Any, kwargs: Any) -> str:
         """Store a task of `django.tasks` as its backend encodes it, and return the id of its `TaskResult`."""

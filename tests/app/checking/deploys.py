@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import product
 from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
@@ -18,6 +19,7 @@ from redbroker.app.checking.results import Result
 from redbroker.app.checking.sample_verdict import judge_sample
 from redbroker.app.checking.samples import DELETED, Sample, Sent
 from redbroker.app.declarations.listing import Declaration, list_declarations
+from redbroker.app.shapes.compare import decide_verdict
 from redbroker.app.shapes.shape import encode_shape
 from redbroker.client.types import ConsumerRecord
 
@@ -64,7 +66,9 @@ def declare_function(function: Any) -> list[Declaration]:
 
 def build_row(declaration: Declaration, service: str) -> dict[str, Any]:
     shape = declaration.shape and encode_shape(declaration.shape).decode()
-    return {**vars(declaration), "shape": shape, "service": service, "version": service, "is_running": True}
+    parts = [{**vars(part), "shape": part.shape and encode_shape(part.shape).decode()} for part in declaration.parts]
+    version = {"service": service, "version": service, "is_running": True}
+    return {**vars(declaration), "shape": shape, "parts": parts, **version}
 
 
 def build_parties(new: list[Declaration], deployed: list[Declaration], service: str, reason: str = "") -> TopicParties:
@@ -73,6 +77,29 @@ def build_parties(new: list[Declaration], deployed: list[Declaration], service: 
     undeclared = [{"role": "read", "topic": "orders", "group": "billing", "service": "", "reason": reason}]
     report: Any = {"declarations": rows, "idle_senders": [], "undeclared": undeclared if reason else []}
     return find_parties("orders", "shop", new, (), report)
+
+
+def build_cluster(
+    service: str, new: RedBroker, deployed: dict[str, RedBroker], *, as_release: str = ""
+) -> TopicParties:
+    """Return the parties if `new` replaces `service`. Each deployed app without a reader has sent.
+
+    The service `as_release` has stored its types as 0.12.0 does.
+    """
+    rows = []
+    for name, app in deployed.items():
+        declarations = list_declarations(app)
+        reads = any(declaration.group for declaration in declarations)
+        for declaration in declarations:
+            if declaration.group or declaration.evidence or not reads:
+                stored = replace(declaration, parts=()) if name == as_release else declaration
+                rows.append(build_row(stored, name))
+    report: Any = {"declarations": rows, "idle_senders": [], "undeclared": []}
+    return find_parties("orders", service, list_declarations(new), (), report)
+
+
+def get_verdict(results: list[Result]) -> str:
+    return decide_verdict([finding for result in results for finding in result.findings])
 
 
 def build_sample(values: list[Any], gap: str) -> Sample:

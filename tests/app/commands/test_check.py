@@ -556,6 +556,25 @@ def test_the_arguments_of_jobs_are_compared_and_delayed_jobs_decoded(services: S
     assert result.code == 0, result.out  # the sender goes first
 
 
+def test_a_reply_is_compared_with_the_type_that_its_caller_has_passed(services: Services) -> None:
+    def write_caller(*fields: str) -> str:
+        return f"class Price(BaseModel):\n    {'; '.join(fields)}\nimages = app.queue('images', value=int)\n"
+
+    def write_replier(*fields: str) -> str:
+        return write_caller(*fields) + "@images.worker\nasync def find(image: int) -> list[Price]:\n    return []\n"
+
+    services.deploy("media", write_replier(CENTS))
+    services.deploy("shop", write_caller(CENTS), "images.request(1, reply=list[Price])")
+    assert "Price.cents is missing" in services.require_break("media", write_replier(AMOUNT))
+    assert "shop can read the replies" in services.require_safe("media", write_replier(CENTS, AMOUNT))
+    assert "Price.amount is missing" in services.require_break("shop", write_caller(AMOUNT))
+    assert "can read the replies of service media" in services.require_safe("shop", write_caller(CENTS))
+
+    services.deploy("shop", write_caller(CENTS))  # it has not asked since its restart
+    assert "only its earlier version has" in services.check("media", write_replier(AMOUNT)).out
+    services.require_safe("media", write_replier(CENTS))
+
+
 def test_a_job_that_has_ended_behind_a_retrying_one_does_not_count(services: Services) -> None:
     worker = write_worker("resize(image: int)").replace("pass", "assert image != 1")
     worker = worker.replace("'images'", "'images', retry=Retry(attempts=3, backoff_s='1h')")
