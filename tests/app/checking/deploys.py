@@ -1,5 +1,6 @@
 """Prints the verdicts of `check` on many deploys, without their sentences. It needs no Redis."""
 
+import functools
 import json
 from collections.abc import Iterator
 from dataclasses import replace
@@ -79,6 +80,9 @@ def build_parties(new: list[Declaration], deployed: list[Declaration], service: 
     return find_parties("orders", "shop", new, (), report)
 
 
+list_once = functools.lru_cache(maxsize=64)(list_declarations)
+
+
 def build_cluster(
     service: str, new: RedBroker, deployed: dict[str, RedBroker], *, as_release: str = ""
 ) -> TopicParties:
@@ -88,14 +92,14 @@ def build_cluster(
     """
     rows = []
     for name, app in deployed.items():
-        declarations = list_declarations(app)
+        declarations = list_once(app)
         reads = any(declaration.group for declaration in declarations)
         for declaration in declarations:
             if declaration.group or declaration.evidence or not reads:
                 stored = replace(declaration, parts=()) if name == as_release else declaration
                 rows.append(build_row(stored, name))
     report: Any = {"declarations": rows, "idle_senders": [], "undeclared": []}
-    return find_parties("orders", service, list_declarations(new), (), report)
+    return find_parties("orders", service, list_once(new), (), report)
 
 
 def get_verdict(results: list[Result]) -> str:

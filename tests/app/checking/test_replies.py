@@ -1,14 +1,13 @@
 """A verdict on replies is what a real request shows."""
 
 from dataclasses import dataclass
-from itertools import product
 from typing import Any
 
 import pytest
 
 from redbroker import RedBroker, RequestFailed
 from redbroker.app.checking.replies import Code, check_replies
-from tests.app.checking.deploys import build_cluster, get_verdict
+from tests.app.checking.deploys import build_cluster, get_verdict, list_once
 
 
 @dataclass
@@ -70,19 +69,21 @@ def check(service: str, new: RedBroker, deployed: dict[str, RedBroker], as_relea
 
 
 async def test_each_pair_of_types_gets_the_verdict_of_a_real_request() -> None:
-    for result_type, reply_type in product(REPLIES, REPLIES):
+    callers = {reply_type: build_caller(reply_type) for reply_type in REPLIES}
+    for result_type in REPLIES:
         worker = build_worker(result_type)
+        verdicts = dict.fromkeys(REPLIES, "safe")
         async with worker.test():
-            try:
-                await worker.queues["orders"].request(1, reply=reply_type)
-                expected = "safe"
-            except RequestFailed:
-                expected = "breaks"
-        if result_type == Price | None and reply_type != result_type:
-            expected = "breaks"  # it was tried only with None
-        deployed = {"shop": build_caller(reply_type), "pricing": build_worker(result_type)}
-        assert check("pricing", build_worker(result_type), deployed) == expected, (result_type, reply_type)
-        assert check("shop", build_caller(), deployed) == expected, (result_type, reply_type)
+            for reply_type in REPLIES:
+                try:
+                    await worker.queues["orders"].request(1, reply=reply_type)
+                except RequestFailed:
+                    verdicts[reply_type] = "breaks"
+        worker = build_worker(result_type)  # one that is no caller itself
+        for reply_type, verdict in verdicts.items():
+            deployed = {"shop": callers[reply_type], "pricing": worker}
+            assert check("pricing", worker, deployed) == verdict, (result_type, reply_type)
+            assert check("shop", callers[reply_type], deployed) == verdict, (result_type, reply_type)
 
 
 @pytest.mark.parametrize(
@@ -142,5 +143,6 @@ async def test_the_result_of_a_job_counts_once_a_sender_has_read_it() -> None:
         job = await find.send()
         assert check("shop", build_app(Amount)[0], {"shop": app}) == "safe"
         await job.result()
+    list_once.cache_clear()
     assert check("shop", build_app(Amount)[0], {"shop": app}) == "breaks"
     assert check("shop", build_app(Price)[0], {"shop": app}) == "safe"

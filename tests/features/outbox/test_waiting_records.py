@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
 import sqlalchemy as sa
 
 from redbroker import RedBroker
@@ -36,7 +37,8 @@ async def check(valkey: Server, engine: Any, event: Any, records_max: int = 1_00
     return format_text(await check_app(app._declared, "shop", Settings(storage_url=valkey.url), records_max), "test")
 
 
-async def test_events_and_jobs_in_the_outbox_are_decoded(valkey: Server, engine: sa.Engine) -> None:
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "pysqlite"])
+async def test_events_and_jobs_in_the_outbox_are_decoded(valkey: Server, engine: sa.Engine, database: Any) -> None:
     app, outbox = build_app(valkey, engine, Placed)
     with engine.begin() as db:
         for _ in range(PAGE_ROWS):
@@ -44,11 +46,11 @@ async def test_events_and_jobs_in_the_outbox_are_decoded(valkey: Server, engine:
         outbox.add(db, app.topics["orders"], Placed(4711), key="ann", delay="1h")
         outbox.add(db, app.queues["mails"], Placed(4711), priority="low")
 
-    output = await check(valkey, engine, Renamed)
+    output = await check(valkey, database, Renamed)
     assert f"cannot read {PAGE_ROWS + 1} of {PAGE_ROWS + 1} waiting records\n    A row of the outbox fails" in output
     assert ("cannot read 1 of 1 waiting job" in output, "4711" in output) == (True, False)
-    assert "0 unknown, 0 breaking" in await check(valkey, engine, Placed)
-    assert "1 unknown, 0 breaking" in await check(valkey, engine, Placed, records_max=PAGE_ROWS)
+    assert "0 unknown, 0 breaking" in await check(valkey, database, Placed)
+    assert "1 unknown, 0 breaking" in await check(valkey, database, Placed, records_max=PAGE_ROWS)
 
 
 async def test_a_database_that_fails_is_unknown_and_one_without_tables_is_empty(valkey: Server, tmp_path: Path) -> None:
