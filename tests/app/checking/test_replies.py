@@ -89,7 +89,7 @@ async def test_each_pair_of_types_gets_the_verdict_of_a_real_request() -> None:
 @pytest.mark.parametrize(
     ("reply_types", "as_release", "result_type", "verdict"),
     [
-        ((), "", Amount, "safe"),  # nobody reads it
+        ((), "", Amount, "safe"),  # no sender reads it
         ((None,), "", Amount, "unknown"),
         ((None,), "", Offer, "safe"),
         ((Price,), "", dict, "unknown"),
