@@ -262,7 +262,7 @@ ValueOption = Annotated[
         dir_okay=False,
         allow_dash=True,
         help="Send one dead letter with the corrected value in this file; - is standard input."
-        " It must have the format of the topic. For a schema, give it as JSON.",
+        " The groups that get it must be able to decode it. For a schema, give it as JSON.",
     ),
 ]
 
@@ -370,7 +370,9 @@ def _send_back(
     corrected = None
     if value is not None:
         [position] = chosen_positions
-        corrected = load_correction(settings, name, position, value, is_checked=not unchecked)
+        corrected = load_correction(
+            settings, name, position, value, is_checked=not unchecked, only_failed_group=is_retry
+        )
 
     from redbroker.admin.dead_letters.resending import Selection
     from redbroker.admin.repeats import Findings, check_resend

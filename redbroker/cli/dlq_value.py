@@ -20,16 +20,25 @@ VALUE_BYTES_MAX = 32 << 20
 
 UncheckedOption = Annotated[
     bool,
-    typer.Option("--unchecked", help="Send --value without checking its format, and without encoding it by a schema."),
+    typer.Option(
+        "--unchecked", help="Send --value even if a group cannot decode it, and do not encode it by a schema."
+    ),
 ]
 
 
 def load_correction(
-    settings: Settings, topic_name: str, position: tuple[int, int], file: Path, *, is_checked: bool
+    settings: Settings,
+    topic_name: str,
+    position: tuple[int, int],
+    file: Path,
+    *,
+    is_checked: bool,
+    only_failed_group: bool,
 ) -> bytes:
     """Return the value in a file, encoded for the dead letter at `position`. `UsageError` if it would be unreadable."""
     from redbroker.admin.dead_letters.letters import read_dead_letters, resolve_span
-    from redbroker.features.schemas.admin.corrections import UnreadableValueError, encode_correction
+    from redbroker.app.checking.known_readers import load_receivers
+    from redbroker.features.schemas.admin.corrections import UnreadableValueError, encode_correction, require_decodable
     from redbroker.features.schemas.admin.schema_values import SchemaValues
     from redbroker.features.schemas.admin.value_formats import find_value_format, is_text
 
@@ -47,6 +56,9 @@ def load_correction(
         value_format = await find_value_format(cluster, schemas, dead_letters[0], cluster.is_readable)
         original = dead_letters[0].record
         value = await encode_correction(schemas, original, value_format, content, is_file=True, is_checked=is_checked)
+        if is_checked:
+            readers = await load_receivers(cluster, dead_letters[0], only_failed_group=only_failed_group)
+            require_decodable(readers, original, value)
         if not value_format.frame and not is_text(value) and content in (value + b"\n", value + b"\r\n"):
             print_note("The file's last line break is left out. If it belongs to the binary value, add --unchecked.")
         return value

@@ -1,7 +1,8 @@
 """`redbroker produce`: sends lines, or the rows of a CSV file, as records.
 
 It sends each chunk of input at once: `tail -f app.log | redbroker produce logs` is live, and a file is sent in
-large batches. A topic is created only for records that it will accept.
+large batches. A topic is created only for records that it will accept. A record that a running group cannot decode
+is refused.
 """
 
 import asyncio
@@ -10,8 +11,8 @@ import re
 import sys
 import time
 from ast import literal_eval
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 from uuid import UUID
@@ -33,6 +34,7 @@ from redbroker.security.permissions import Permission
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.remote.producer import PortProducer
+    from redbroker.app.checking.known_readers import KnownReaders
     from redbroker.cli.produce_input import Chunk, Input
     from redbroker.client.producer.producer import Producer
     from redbroker.engine.metadata.topic import Topic
@@ -88,6 +90,9 @@ def command(
         typer.Option("--partition", "-p", min=0, help="Default: chosen by key; without a key, spread over all."),
     ] = None,
     acks: Annotated[str, typer.Option("--acks", help="all or 1.")] = "all",
+    unchecked: Annotated[
+        bool, typer.Option("--unchecked", help="Also send records that a running group cannot decode.")
+    ] = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
@@ -140,7 +145,14 @@ def command(
     async def produce(source: Input, *, total: int | None, unit: str) -> int:
         async with open_producer(settings, acks, codec) as (cluster, producer):
             with show_progress(f"produce {name}", total=total, unit=unit) as advance:
-                return await send_input(source, topic_name=name, cluster=cluster, producer=producer, advance=advance)
+                return await send_input(
+                    source,
+                    topic_name=name,
+                    cluster=cluster,
+                    producer=producer,
+                    advance=advance,
+                    is_checked=not unchecked,
+                )
 
     started_s = time.monotonic()
     with file.open("rb", buffering=0) if file else sys.stdin.buffer as stream:
@@ -188,12 +200,15 @@ async def open_producer(settings: Settings, acks: str, codec: str) -> AsyncItera
 
 
 async def send_input(
-    source: Input, *, topic_name: str, cluster: Cluster, producer: AnyProducer, advance: Progress
+    source: Input, *, topic_name: str, cluster: Cluster, producer: AnyProducer, advance: Progress, is_checked: bool
 ) -> int:
     """Send all records of an input to a topic, which is created if necessary. Return the number of records.
 
     A `UsageError` or `KafkaError` gets a note that says what is stored, and at which line the user can continue.
+    `is_checked`: refuse a record that a running group cannot decode.
     """
+    from redbroker.app.checking.known_readers import KnownReaders, load_known_readers
+
     count = 0
     next_line = 1  # the first line after the chunks that are stored completely
     expiry_warning = ""
@@ -202,24 +217,27 @@ async def send_input(
     topic = await cluster.find_topic(topic_name)
     try:
         planned_topic = topic or await plan_topic(topic_name, cluster)
-        if source.is_checked_first(topic_exists=topic is not None):
-            async for chunk in source.read_chunks(planned_topic.max_message_bytes, lambda _done: None):
-                check_records(planned_topic, chunk, topic_exists=topic is not None)
-        async for records in source.read_chunks(planned_topic.max_message_bytes, advance):
-            deliveries = []
-            if not records:  # such as the first lines of a JSON object
-                continue
-            if topic is None:
-                check_records(planned_topic, records, topic_exists=False)
-                await cluster.require_permission(Permission.WRITE_TOPIC, topic_name)
-                topic = await create_topic(topic_name, cluster)
-            if not expiry_warning:
-                expiry_warning = describe_expiry(topic, records)
-                if expiry_warning:
-                    print(f"warning: {expiry_warning}", file=sys.stderr)
-            await send(producer, topic, records, deliveries)
-            count += len(records)
-            next_line = source.next_record_line
+        readers = await load_known_readers(cluster, topic_name) if topic and is_checked else KnownReaders()
+        if source.are_limits_checked_first(topic_exists=topic is not None) or (readers and source.has_end):
+            chunks = check_then_read(source, planned_topic, readers, advance, topic_exists=topic is not None)
+        else:
+            chunks = check_as_they_arrive(source, planned_topic, readers, advance, cluster)
+        async with aclosing(chunks):
+            async for records, line_after in chunks:
+                deliveries = []
+                if not records:  # such as the first lines of a JSON object
+                    continue
+                if topic is None:
+                    check_records(planned_topic, records, topic_exists=False)
+                    await cluster.require_permission(Permission.WRITE_TOPIC, topic_name)
+                    topic = await create_topic(topic_name, cluster)
+                if not expiry_warning:
+                    expiry_warning = describe_expiry(topic, records)
+                    if expiry_warning:
+                        print(f"warning: {expiry_warning}", file=sys.stderr)
+                await send(producer, topic, records, deliveries)
+                count += len(records)
+                next_line = line_after
         if topic is None:  # the input was empty
             await create_topic(topic_name, cluster)
     except (UsageError, KafkaError) as error:
@@ -237,6 +255,47 @@ async def send_input(
         error.add_note(format_resume_note(stored_count, advice, duplicate_count, is_unsure=is_unsure))
         raise
     return count
+
+
+async def check_then_read(
+    source: Input, topic: Topic, readers: KnownReaders, advance: Progress, *, topic_exists: bool
+) -> AsyncGenerator[tuple[Chunk, int]]:
+    """Check the whole input. Then yield each chunk of its records, and the number of the line after it."""
+    from redbroker.cli.parsed_copy import ParsedCopy
+
+    checks_limits = source.are_limits_checked_first(topic_exists=topic_exists)
+    with ParsedCopy(source, topic.max_message_bytes) as copy:
+        async for records in copy.read_first():
+            if checks_limits:
+                check_records(topic, records, topic_exists=topic_exists)
+            if refusal := explain_refusal(readers, records):
+                raise UsageError(refusal)
+        async for chunk in copy.read_again(advance):
+            yield chunk
+
+
+async def check_as_they_arrive(
+    source: Input, topic: Topic, readers: KnownReaders, advance: Progress, cluster: Cluster
+) -> AsyncGenerator[tuple[Chunk, int]]:
+    """Yield each chunk of records that the readers can decode, and the number of the line after it."""
+    from redbroker.app.checking.known_readers import load_known_readers
+
+    async for records in source.read_chunks(topic.max_message_bytes, advance):
+        if explain_refusal(readers, records):
+            readers = await load_known_readers(cluster, topic.name)  # a pipe can outlast a version of a service
+            if refusal := explain_refusal(readers, records):
+                raise UsageError(refusal)
+        yield records, source.next_record_line
+
+
+def explain_refusal(readers: KnownReaders, records: Chunk) -> str:
+    """Return the error for the first record that one of the readers cannot decode, or an empty string."""
+    if not readers:
+        return ""
+    for _, (line_number, _, key, value, _) in records:
+        if problem := readers.explain(key, value):
+            return f"Line {line_number} is refused. {problem} To send it anyway, add --unchecked."
+    return ""
 
 
 def _find_resume_line(line_numbers: list[int], stored_flags: list[bool], next_line: int) -> tuple[int, int]:

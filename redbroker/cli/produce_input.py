@@ -30,8 +30,12 @@ class Input(Protocol):
     def next_record_line(self) -> int:
         """The number of the line after the chunks that were read."""
 
-    def is_checked_first(self, *, topic_exists: bool) -> bool:
-        """Return whether to read all chunks for a check, and then again to send them."""
+    @property
+    def has_end(self) -> bool:
+        """Whether it can be read to its end before anything is sent, and then again. A pipe may never end."""
+
+    def are_limits_checked_first(self, *, topic_exists: bool) -> bool:
+        """Return whether all records are checked against the limits of the topic before one is sent."""
 
     def read_chunks(self, record_bytes_max: int, advance: Progress) -> AsyncIterator[Chunk]:
         """Yield the records from the start of the input. Raises `UsageError` for a wrong line."""
@@ -54,9 +58,13 @@ class LineInput:
     def next_record_line(self) -> int:
         return self._parser.next_record_line
 
-    def is_checked_first(self, *, topic_exists: bool) -> bool:
-        """Return True for a file that would create a topic. A pipe may never end, so it is not read in advance."""
-        return self._start is not None and not topic_exists
+    @property
+    def has_end(self) -> bool:
+        return self._start is not None
+
+    def are_limits_checked_first(self, *, topic_exists: bool) -> bool:
+        """Return True for a file that would create a topic."""
+        return self.has_end and not topic_exists
 
     async def read_chunks(self, record_bytes_max: int, advance: Progress) -> AsyncIterator[Chunk]:
         parser = self._parser
@@ -77,13 +85,15 @@ class LineInput:
 class CsvInput:
     """The rows of a CSV file, each as a JSON object of strings. `advance` counts them."""
 
+    has_end = True
+
     def __init__(self, table: CsvTable, headers: Headers, partition: int | None) -> None:
         self.next_record_line = 1
         self._table = table
         self._headers = headers
         self._partition = partition
 
-    def is_checked_first(self, *, topic_exists: bool) -> bool:
+    def are_limits_checked_first(self, *, topic_exists: bool) -> bool:
         return True
 
     async def read_chunks(self, record_bytes_max: int, advance: Progress) -> AsyncIterator[Chunk]:

@@ -50,6 +50,8 @@ TOPIC_DELAYED_PAGE: Report[DelayedPage] = Report("topic.delayed_page")
 TOPIC_MARKS: Report[list[list[str]]] = Report("topic.marks")
 """For each partition, the offsets of the closed and of the dismissed dead letters, in the format of `OffsetRanges`."""
 TOPIC_PARTITIONS: Report[list[PartitionState]] = Report("topic.partitions")
+TOPIC_READERS: Report[DeclarationsReport | None] = Report("topic.readers")
+"""`DECLARATIONS` for one topic. It is None, and cheap, if no app has declared that it reads the topic."""
 TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
 """The offsets of the closed dead letters of each partition."""
 TOPIC_UNHANDLED: Report[list[UnhandledRow]] = Report("topic.unhandled")

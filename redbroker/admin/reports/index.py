@@ -16,6 +16,7 @@ from redbroker.admin.reports import (
     memory,
     namesakes,
     progress,
+    readers,
     renames,
     reruns,
     services,
@@ -88,6 +89,7 @@ REPORTS: Mapping[str, Builder[object]] = dict(
 REPORTS_WITH_FEATURES: Mapping[str, BuilderWithFeatures[object]] = dict(
     [
         _bind_with_features(catalog.TOPIC_APPLICATIONS, topics.load_readers),
+        _bind_with_features(catalog.TOPIC_READERS, readers.load_if_read),
         _bind_with_features(catalog.TOPIC_WORK, work.load_work),
         _bind_with_features(catalog.ALL_GROUPS_PROGRESS, progress.load_progress),
         _bind_with_features(catalog.ALL_SERVICES, services.load_service_map),

@@ -3,12 +3,13 @@
 import base64
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.app.checking.known_readers import load_receivers
 from redbroker.base.errors import UsageError
 from redbroker.console.context import SCHEMAS_S, get_console
-from redbroker.console.pages.produce import parse_bytes
+from redbroker.console.pages.produce import UNCHECKED_ADVICE, parse_bytes
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
-from redbroker.features.schemas.admin.corrections import UnreadableValueError, encode_correction
+from redbroker.features.schemas.admin.corrections import UnreadableValueError, encode_correction, require_decodable
 from redbroker.features.schemas.admin.value_formats import ValueFormat, find_value_format, is_text
 
 if TYPE_CHECKING:
@@ -82,17 +83,23 @@ async def parse_correction(request: Request, dead_letter: DeadLetter, form: Mapp
         content = form["value"].encode()
     else:
         content = parse_bytes(form["value"], input_format, "value")
+    is_checked = "unchecked" not in form
     try:
-        return await encode_correction(
+        value = await encode_correction(
             get_console(request).schemas,
             dead_letter.record,
             await _find_format(request, dead_letter),
             content,
             is_file=False,
-            is_checked="unchecked" not in form,
+            is_checked=is_checked,
         )
+        if is_checked:
+            only_failed_group = "only_failed_group" in form
+            readers = await load_receivers(PreviewCluster(request), dead_letter, only_failed_group=only_failed_group)
+            require_decodable(readers, dead_letter.record, value)
     except UnreadableValueError as error:
-        raise UsageError(f"{error} Nothing was sent.") from None
+        raise UsageError(f"{error} {UNCHECKED_ADVICE}") from None
+    return value
 
 
 async def _find_format(request: Request, dead_letter: DeadLetter) -> ValueFormat:

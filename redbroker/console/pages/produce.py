@@ -10,11 +10,12 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
+from redbroker.app.checking.known_readers import load_known_readers
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.text_files import CONTROL_BYTES
 from redbroker.client.producer.producer import Producer
 from redbroker.console.access import Permission
-from redbroker.console.context import get_console, get_user, load_topic
+from redbroker.console.context import get_cluster, get_console, get_user, load_topic
 from redbroker.console.faults import format_error, get_http_status
 from redbroker.console.forms import read_form
 from redbroker.console.pages.message import MESSAGE_PATH, get_partition_and_offset, read_message
@@ -29,8 +30,16 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-EMPTY_FORM = {"partition": "", "key": "", "key_as": "text", "value": "", "value_as": "text", "headers": ""}
-
+EMPTY_FORM = {
+    "partition": "",
+    "key": "",
+    "key_as": "text",
+    "value": "",
+    "value_as": "text",
+    "headers": "",
+    "unchecked": "",
+}
+UNCHECKED_ADVICE = 'Nothing was sent. To send it anyway, select "Send it unchecked".'
 
 HEADERS_MAX = 1_000
 
@@ -48,28 +57,47 @@ async def produce(request: Request) -> Response:
     try:
         record = parse_record(fields)
         partition = _parse_partition(topic, fields["partition"])
+        if not fields["unchecked"]:
+            await _require_decodable(request, topic, record)
         return await _send_and_redirect(request, topic, record, partition)
     except (UsageError, KafkaError) as error:
-        typed_fields: dict[str, Any] = {field: fields[field] for field in EMPTY_FORM}
-        return render_page(
-            request,
-            "messages/produce.html",
-            get_http_status(error),
-            topic=topic,
-            fault=format_error(error),
-            **typed_fields,
-        )
+        return _render_refusal(request, topic, error, fields)
 
 
 async def send_again(request: Request) -> Response:
-    """Send the exact bytes of a message to its partition again."""
+    """Send the exact bytes of a message to its partition again. If a group cannot decode it, show it in the form."""
     partition, offset = get_partition_and_offset(request)
     topic = await load_topic(request, Permission.WRITE_TOPIC, change=True)
     get_user(request).require(Permission.READ_TOPIC, topic.name)
     message_or_reason = await read_message(get_console(request).engine, topic, partition, offset)
     if isinstance(message_or_reason, str):
         raise UsageError(message_or_reason)
-    return await _send_and_redirect(request, topic, message_or_reason.record, partition)
+    record = message_or_reason.record
+    try:
+        await _require_decodable(request, topic, record)
+    except UsageError as error:
+        return _render_refusal(request, topic, error, _fill_form(record) | {"partition": str(partition)})
+    return await _send_and_redirect(request, topic, record, partition)
+
+
+async def _require_decodable(request: Request, topic: Topic, record: Record) -> None:
+    """Raise `UsageError` if a running group that the user may see cannot decode a record."""
+    readers = await load_known_readers(get_cluster(request), topic.name)
+    if problem := readers.explain(record.key, record.value):
+        raise UsageError(f"{problem} {UNCHECKED_ADVICE}")
+
+
+def _render_refusal(request: Request, topic: Topic, error: UsageError | KafkaError, fields: dict[str, str]) -> Response:
+    """Return the form with an error, and with the fields as they were."""
+    typed_fields: dict[str, Any] = {field: fields[field] for field in EMPTY_FORM}
+    return render_page(
+        request,
+        "messages/produce.html",
+        get_http_status(error),
+        topic=topic,
+        fault=format_error(error),
+        **typed_fields,
+    )
 
 
 async def _send_and_redirect(request: Request, topic: Topic, record: Record, partition: int | None) -> Response:
@@ -156,7 +184,11 @@ async def _load_initial_fields(request: Request, topic: Topic) -> dict[str, Any]
     message_or_reason = await read_message(get_console(request).engine, topic, int(source[1]), int(source[2]))
     if isinstance(message_or_reason, str):
         raise UsageError(message_or_reason)
-    record = message_or_reason.record
+    return _fill_form(message_or_reason.record)
+
+
+def _fill_form(record: Record) -> dict[str, str]:
+    """Return the fields of the form with the key, the value and the headers of a record."""
     key, key_as = _format_for_editing(record.key, one_line=True)
     value, value_as = _format_for_editing(record.value)
     if display_bytes(record.value).kind == "json" and value_as == "text":
@@ -167,8 +199,7 @@ async def _load_initial_fields(request: Request, topic: Topic) -> dict[str, Any]
         # Write the line as `parse_headers` reads it.
         colons = {"null": "", "base64": ":: "}.get(input_format, ": ")
         lines.append(f"{name}{colons}{text}")
-    return {
-        "partition": "",
+    return EMPTY_FORM | {
         "key": key,
         "key_as": "text" if record.key is None else key_as,
         "value": value,

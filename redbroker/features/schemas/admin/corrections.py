@@ -13,6 +13,7 @@ from redbroker.features.schemas.admin.value_formats import JSON_START, ValueForm
 from redbroker.wire.schema_ids import ID_MAGIC
 
 if TYPE_CHECKING:
+    from redbroker.app.checking.known_readers import KnownReaders
     from redbroker.features.schemas.admin.schema_values import SchemaFrame, SchemaValues
     from redbroker.wire.records import Record
 
@@ -66,6 +67,13 @@ async def encode_correction(
             reason = "To use it, set REDBROKER_SCHEMA_REGISTRY_URL."
         raise UnreadableValueError(f"The value is plain JSON, but the topic seems to need a schema. {reason}")
     return text if _is_saved_as_text(content, text, bytes(original.value or b"")) else content
+
+
+def require_decodable(readers: KnownReaders, original: Record, value: bytes) -> None:
+    """Raise `UnreadableValueError` if one of the readers cannot decode a dead letter with this encoded value."""
+    key = None if original.key is None else bytes(original.key)
+    if problem := readers.explain(key, value):
+        raise UnreadableValueError(problem)
 
 
 def _is_saved_as_text(content: bytes, text: bytes, original: bytes) -> bool:
