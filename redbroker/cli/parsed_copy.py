@@ -3,6 +3,7 @@
 import marshal
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from itertools import repeat
 from tempfile import SpooledTemporaryFile
 from typing import Self
 
@@ -42,8 +43,9 @@ class ParsedCopy:
             progress_steps.clear()
 
     def _append(self, records: Chunk, progress: int) -> None:
-        rows = [(partition, tuple(record)) for partition, record in records]
-        data = marshal.dumps((rows, self._source.next_record_line, progress))
+        partitions = [partition for partition, _ in records]
+        columns = list(zip(*(record for _, record in records), strict=True))  # much faster than a tuple for each
+        data = marshal.dumps((partitions, columns, self._source.next_record_line, progress))
         try:
             self._file.write(data)
             self._file.flush()
@@ -61,6 +63,7 @@ class ParsedCopy:
             return
         self._file.seek(0)
         for size in self._chunk_sizes:
-            rows, next_line, progress = marshal.loads(self._file.read(size))
+            partitions, columns, next_line, progress = marshal.loads(self._file.read(size))
             advance(progress)
-            yield [(partition, tuple.__new__(Record, fields)) for partition, fields in rows], next_line
+            copies = map(tuple.__new__, repeat(Record), zip(*columns, strict=True))
+            yield list(zip(partitions, copies, strict=True)), next_line

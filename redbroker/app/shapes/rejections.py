@@ -1,6 +1,6 @@
 """Finds out from a reader's shape that it cannot decode some bytes. In doubt, it can.
 
-The shape becomes a validator of pydantic that accepts at least what the reader does. It takes about a microsecond.
+The shape becomes a validator of pydantic that accepts at least what the reader does. It costs as much as decoding.
 """
 
 import json
@@ -37,11 +37,19 @@ def build_explainer(shape: Shape, *, is_call: bool = False) -> Explainer | None:
         if is_call:
             schema = {"type": "typed-dict", "fields": {"arguments": {"type": "typed-dict-field", "schema": schema}}}
         validate = SchemaValidator(schema).validate_json
+        shortcut = SchemaValidator(_select_by_tag(schema)).validate_json
     except SchemaError, TypeError, ValueError:  # another version of pydantic has stored a limit that this one lacks
         return None
     is_pydantic = any(node.kind == "scalar" and not node.by_msgspec for node in shape.nodes)
 
     def explain(data: bytes) -> str:
+        try:
+            shortcut(data)
+        except ValidationError:
+            return explain_in_full(data)
+        return ""
+
+    def explain_in_full(data: bytes) -> str:
         try:
             validate(data)
         except ValidationError as error:
@@ -54,6 +62,19 @@ def build_explainer(shape: Shape, *, is_call: bool = False) -> Explainer | None:
         return ""
 
     return explain
+
+
+def _select_by_tag(schema: Schema) -> Schema:
+    """Return a schema that tries only one class of a union, so that many are as fast as one. It may accept less."""
+    members = [member for member, _ in schema.get("choices", ())]
+    for name, field in members[0].get("fields", {}).items() if members else ():
+        tag_schemas = [member.get("fields", {}).get(name, {}).get("schema", {}) for member in members]
+        choices = {}
+        for member, tag_schema in zip(members, tag_schemas, strict=True):
+            choices |= dict.fromkeys(tag_schema.get("expected", ()), member)
+        if len(choices) >= len(members) and all("expected" in tag_schema for tag_schema in tag_schemas):
+            return {"type": "tagged-union", "choices": choices, "discriminator": field["validation_alias"]}
+    return schema
 
 
 def _explain_text(data: bytes) -> str:
