@@ -69,7 +69,7 @@ def _select_by_tag(schema: Schema) -> Schema:
     members = [member for member, _ in schema.get("choices", ())]
     for name, field in members[0].get("fields", {}).items() if members else ():
         tag_schemas = [member.get("fields", {}).get(name, {}).get("schema", {}) for member in members]
-        choices = {}
+        choices: dict[Any, Schema] = {}
         for member, tag_schema in zip(members, tag_schemas, strict=True):
             choices |= dict.fromkeys(tag_schema.get("expected", ()), member)
         if len(choices) >= len(members) and all("expected" in tag_schema for tag_schema in tag_schemas):
