@@ -53,7 +53,7 @@ class ParsedCopy:
             self._is_whole = False
         else:
             self._chunk_sizes.append(len(data))
-            self._is_whole = self._file.tell() <= COPY_BYTES_MAX
+            self._is_whole = sum(self._chunk_sizes) <= COPY_BYTES_MAX
 
     async def read_again(self, advance: Progress) -> AsyncIterator[tuple[Chunk, int]]:
         """Yield each chunk of records, and the number of the line after it."""

@@ -108,7 +108,7 @@ class KnownReaders:
 
 
 async def load_known_readers(cluster: Cluster, topic: str, *, only_group: str | None = None) -> KnownReaders:
-    """Load the readers of a topic that the caller may know of. If the cluster does not tell, there are none."""
+    """Load the readers of a topic that the caller may know of. If the report fails, there are none."""
     try:
         report = await cluster.load_report(catalog.TOPIC_READERS, topic)
     except KafkaError:  # such as an older worker. If Redis is down, the send reports that
