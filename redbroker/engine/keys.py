@@ -121,7 +121,8 @@ Group: rb:{g:NAME}:…
                           flags: n needs a full heartbeat, c classic protocol, - none
     beats        zset     member id, scored by the end of its session
     assignment   hash     <topic>:<partition> -> "<member id> <epoch> <client id> <host>"; empty in share groups
-    offsets      hash     <topic>:<partition> -> JSON [offset, leader epoch, metadata, commit time, topic id]
+    offsets      hash     <topic>:<partition> -> JSON [offset, leader epoch, metadata, commit time, topic id,
+                          and from a handler: done count]
     wake         channel  "<phase> <version>" when waiting requests may have a response
     offset_transactions  hash  as `transactions` of a partition
     pending_offsets  hash  for open transactions: <producer id> <partition> -> an entry as in `offsets`,

@@ -5,10 +5,13 @@ import asyncio
 import pytest
 
 from redbroker import Connection, RedBroker
+from redbroker.app.handlers.commit import partition_notes
 from redbroker.client.consumer import lost_commits
 from redbroker.engine.keys import GroupKeys
+from redbroker.engine.memory.storage import MemoryStorage
 from tests.client.conftest import connection as connection
 from tests.support.reading import FIRST, append, committed, orders, reader
+from tests.support.virtual_redis import VirtualRedis
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.parametrize("is_lost", [True, False])]
@@ -90,3 +93,44 @@ async def test_those_of_a_partition_that_another_member_has_now_are_reported(
                 await delete(connection, KEYS.offsets)
             await asyncio.sleep(3 * lost_commits.CHECK_S)
             assert caplog.text.count(f"{partition}: Redis {REPORT}") == int(is_lost)
+
+
+@pytest.mark.parametrize("has_journal", [False, True])
+async def test_records_behind_a_waiting_key_are_not_handled_twice(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_lost: bool, has_journal: bool
+) -> None:
+    monkeypatch.setattr(MemoryStorage, "cluster", True)  # so the results outlive their commit
+    if has_journal:
+        monkeypatch.setattr(partition_notes, "SMALL_RECORDS_MAX", 0)
+    url = VirtualRedis(monkeypatch).url
+    billed: list[str] = []
+
+    async def run_billing(connection: Connection, *new_orders: str, loses_commits: bool = False) -> None:
+        app = RedBroker(connection)
+        app.topic("invoices", key=str, value=str, partitions=1)
+        topic = app.topic("orders", key=str, value=str, partitions=1)
+
+        @topic.subscribe(group="billing", to="invoices", exactly_once=True)
+        async def bill(order: str) -> str:
+            if order == "waits":
+                raise ValueError(order)
+            billed.append(order)
+            return order
+
+        storage = connection.engine.storage
+        async with app:
+            for order in new_orders:
+                snapshot = {key: await storage.call(key, "DUMP", key) for key in (KEYS.offsets, KEYS.done)}
+                await topic.send(order, key=order)
+                await asyncio.sleep(lost_commits.CHECK_S)
+            if loses_commits:
+                for key, value in snapshot.items():
+                    if value is not None:
+                        await storage.call(key, "RESTORE", key, 0, value, "REPLACE")
+            await asyncio.sleep(2 * lost_commits.CHECK_S)
+
+    async with Connection(url) as connection:
+        await run_billing(connection, "waits", "first", "second", loses_commits=is_lost)
+        await run_billing(connection)
+    assert billed == ["first", "second"]
+    assert caplog.text.count("has lost the commit of offset 3 ") == caplog.text.count("has lost") == int(is_lost)

@@ -292,7 +292,7 @@ async def test_redis_loses_results_and_commits_but_no_order(
                 redis.command("SAVE")
                 gate.set()
                 await until_billed(connection, last_order)
-                await until(lambda: instance_of(app).handlers[0].consumer._partitions[FIRST].confirmed_offset == 7)
+                await until(lambda: instance_of(app).handlers[0].consumer._partitions[FIRST].confirmed.offset == 7)
                 if noticed_by == "a commit":
                     monkeypatch.setattr(instance_of(app).handlers[0].consumer._fetcher, "check_commits", None)
                 await restart(redis, connection)

@@ -17,6 +17,7 @@ from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.commit_reach import measure_reach
 from redbroker.client.consumer.log_offsets import load_epoch_end_offset
 from redbroker.client.consumer.lost_commits import LostCommits
 from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, make_not_assigned_error
@@ -182,13 +183,13 @@ class Commits:
     def list_due_steps(self, done_offsets: Mapping[TopicPartition, int]) -> list[DueStep]:
         """Return the step `commit` for each partition whose records are done up to an offset that is not committed.
 
-        The check for stalls reports a step if its `confirmed_offset` stays the same for too long.
+        The check for stalls reports a step if its confirmed offset stays the same for too long.
         """
         due_steps = []
         for partition, offset in done_offsets.items():
             state = self._partitions.get(partition)
-            if state is not None and offset > state.confirmed_offset:
-                due_steps.append(DueStep("commit", str(partition), state.confirmed_offset, self.last_error))
+            if state is not None and offset > state.confirmed.offset:
+                due_steps.append(DueStep("commit", str(partition), state.confirmed.offset, self.last_error))
         return due_steps
 
     async def committed(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, OffsetAndMetadata | None]:
@@ -256,7 +257,7 @@ class Commits:
     def has_commit(self, partition: TopicPartition) -> bool:
         """Return whether this consumer has seen a commit of an assigned partition."""
         state = self._partitions.get(partition)
-        return state is not None and state.confirmed_offset != UNKNOWN
+        return state is not None and state.confirmed.offset != UNKNOWN
 
     async def check_group_is_new(self) -> bool:
         """Return whether the group has no committed offset, and its epoch shows no earlier members. Raises KafkaError.
@@ -350,14 +351,19 @@ class Commits:
     def build_commit(self, partition: TopicPartition, offset: OffsetAndMetadata) -> Commit:
         """Return what the engine needs to commit an offset.
 
-        If `lost` watches for commits that a failover has lost, it includes the last offset that was stored for certain.
-        Redis rejects the commit if it now has a lower one, because the commit would hide that loss.
+        If `lost` watches for commits that a failover has lost, it says how far the last confirmed commit reaches.
+        Redis rejects the commit if it now has less than that, because the commit would hide that loss.
         """
+        commit = Commit(*partition, offset.offset, offset.leader_epoch, offset.metadata)
         state = self._partitions.get(partition)
-        previous_offset = UNKNOWN
-        if state is not None and self.lost is not None:
-            previous_offset = min(state.confirmed_offset, offset.offset)
-        return Commit(*partition, offset.offset, offset.leader_epoch, offset.metadata, previous_offset)
+        if state is None or self.lost is None:
+            return commit
+        done_count = measure_reach(offset.offset, offset.metadata).done_count
+        return commit._replace(
+            previous_offset=min(state.confirmed.offset, offset.offset),
+            done_count=done_count,
+            previous_done_count=min(state.confirmed.certain_count, done_count),
+        )
 
     def note_confirmed(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
         """Remember that a transaction has stored these offsets."""
@@ -368,7 +374,7 @@ class Commits:
 
     def _confirm(self, state: PartitionState, offset: OffsetAndMetadata) -> None:
         """Remember that the group has stored this offset for certain."""
-        state.confirmed_offset = offset.offset
+        state.confirmed = measure_reach(offset.offset, offset.metadata)
         if self.lost is not None:
             self.lost.note_stored(state.partition, offset)
 
@@ -396,7 +402,7 @@ class Commits:
 
         It retries while Redis is unreachable, or if the member epoch has just changed. Raises KafkaError if a member
         has lost one of the partitions, if an offset is rejected, or after the last retry. Redis rejects a commit if a
-        failover has lost the `previous_offset`. `replaces_lost` turns that check off, to repeat such a lost commit.
+        failover has lost the previous one. `replaces_lost` turns that check off, to repeat such a lost commit.
         """
         group = self._group
         commits = [
@@ -405,7 +411,7 @@ class Commits:
             if not self.is_deleted(self.get_topic(partition))
         ]
         if replaces_lost:
-            commits = [commit._replace(previous_offset=UNKNOWN) for commit in commits]
+            commits = [commit._replace(previous_offset=UNKNOWN, previous_done_count=UNKNOWN) for commit in commits]
         for attempt in range(RETRIES_MAX + 1):
             membership = self.membership
             if membership is not None:

@@ -21,6 +21,7 @@ from redbroker.base.progress import DueStep
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.client.consumer.commit_reach import CommitReach, measure_reach
 from redbroker.client.consumer.partition_state import (
     ACCESS_ERRORS,
     DEFAULT,
@@ -229,7 +230,7 @@ class Fetcher:
             await self._seek_to(state, state.reset_to)
         elif committed is not None and committed.offset >= 0:
             state.seek(committed.offset, committed.leader_epoch)
-            state.confirmed_offset = committed.offset
+            state.confirmed = measure_reach(committed.offset, committed.metadata)
             await self.check_truncation(state)
         else:
             await self._begin_without_commit(state, is_group_new=is_group_new)
@@ -640,7 +641,7 @@ class Fetcher:
             )
             state.seek(0, end.leader_epoch)
             state.remember_uncommitted_reset()  # its commit replaces the wrong one
-            state.confirmed_offset = 0
+            state.confirmed = CommitReach.without_note(0)
             return
         self._count_truncation(state.partition, state.record_epoch, end.end_offset)
         await self._handle_truncation(state, end)
@@ -652,7 +653,7 @@ class Fetcher:
         """
         assert state.topic is not None
         was_polled_or_sought = state.was_polled or state.polled_end_offset >= 0
-        is_at_commit = not was_polled_or_sought and state.position == state.confirmed_offset
+        is_at_commit = not was_polled_or_sought and state.position == state.confirmed.offset
         has_replaced_topic = self._topic_ids_at_start.get(state.topic.name, state.topic.id) != state.topic.id
         return is_at_commit and has_replaced_topic
 
@@ -694,7 +695,7 @@ class Fetcher:
             for polled_end_offset, position in state.resets.items():
                 state.resets[polled_end_offset] = min(position, end.end_offset)
             state.remember_uncommitted_reset()  # without its commit, later members would report this truncation again
-            state.confirmed_offset = min(state.confirmed_offset, end.end_offset)
+            state.confirmed = CommitReach.without_note(min(state.confirmed.offset, end.end_offset))
         else:
             await self._lose_position(state, "a restart or failover truncated the log to an unknown offset")
 

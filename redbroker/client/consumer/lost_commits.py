@@ -4,6 +4,8 @@ The member compares what the group has stored with what it has committed: regula
 it gets a partition again. Redis also rejects a commit that would hide a lost one. A member with transactions also
 checks the partitions that it has given up: their next owner cannot know that it stores results twice.
 
+A commit is also lost if the group still has its offset, but an older note of done records: see `commit_reach.py`.
+
 The results of those records may be lost, too. So the records are handled again. The exception is a member with
 transactions whose results are still committed, on other servers. It would store them twice, so it repeats the commit.
 """
@@ -18,6 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import sleep_to_tick
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.commit_reach import CommitReach, measure_reach
 from redbroker.client.consumer.stored_results import StoredResults
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import UNSTABLE, Committed
@@ -62,6 +65,10 @@ class KnownCommit(NamedTuple):
     topic_id: UUID
     position: OffsetAndMetadata
 
+    @property
+    def reach(self) -> CommitReach:
+        return measure_reach(self.position.offset, self.position.metadata)
+
 
 class LostCommits:
     """Watches the commits of one member of `group`.
@@ -90,6 +97,8 @@ class LostCommits:
         self._can_skip_records = can_skip_records
         self._last_commits: dict[TopicPartition, KnownCommit] = {}  # also of partitions that were revoked
         self.results = StoredResults()
+        self.on_repeated: Callable[[TopicPartition], None] = lambda _: None
+        """Is called when a lost commit is stored again. The journal to which it points may still lack entries."""
 
     @property
     def _always_handles_again(self) -> bool:
@@ -134,24 +143,25 @@ class LostCommits:
                     is_lost = await self._is_lost(partition, known, stored[partition])
                     is_current = self._last_commits.get(partition) is known  # not replaced or reported during the wait
                     if is_lost and is_current:
-                        self._report(partition, known.position.offset, self._describe_rerun())
+                        self._report(partition, known.reach, self._describe_rerun())
                         del self._last_commits[partition]
 
     async def check(self, partitions: Collection[TopicPartition]) -> None:
         """Report each of these partitions whose last commit a failover has lost, and repair that. Raises KafkaError.
 
-        It is lost if the stored offset is below one that was confirmed. A partition whose offset an open transaction
+        It is lost if the stored commit is behind one that was confirmed. A partition whose offset an open transaction
         may still change (`UNSTABLE`) is not judged.
         """
         states = [self._partitions[partition] for partition in partitions if partition in self._partitions]
         if not states:
             return
-        confirmed_offsets = {state: state.confirmed_offset for state in states}  # now: a commit may end meanwhile
+        confirmed_before = {state: state.confirmed for state in states}  # now: a commit may end meanwhile
         stored = await self._fetch([state.partition for state in states])
-        for state, confirmed_offset in confirmed_offsets.items():
+        for state, confirmed in confirmed_before.items():
             commit = stored[state.partition]
-            if commit is not UNSTABLE and commit.offset < min(confirmed_offset, state.confirmed_offset):
-                await self._repair(state, lost_offset=confirmed_offset, stored_offset=commit.offset)
+            reach = measure_reach(commit.offset, commit.metadata)
+            if commit is not UNSTABLE and reach.is_behind(confirmed) and reach.is_behind(state.confirmed):
+                await self._repair(state, lost=confirmed, stored=reach)
 
     async def check_start(self, stored: Mapping[TopicPartition, Committed]) -> None:
         """Report each newly assigned partition whose stored commit is before one that this member has seen.
@@ -164,9 +174,9 @@ class LostCommits:
                 continue
             known = self._last_commits.get(partition)
             if known is not None and await self._is_lost(partition, known, commit):
-                self._report(partition, known.position.offset, self._describe_rerun())
+                self._report(partition, known.reach, self._describe_rerun())
             self._last_commits.pop(partition, None)
-            self.results.begin(partition, commit.offset)
+            self.results.begin(partition, measure_reach(commit.offset, commit.metadata))
             if commit.offset >= 0:
                 self.note_stored(partition, OffsetAndMetadata(commit.offset, commit.metadata, commit.leader_epoch))
 
@@ -188,17 +198,19 @@ class LostCommits:
         return await engine.offsets.fetch(self._group, partitions, stable=True)
 
     async def _is_lost(self, partition: TopicPartition, known: KnownCommit, stored: Committed) -> bool:
-        """Return whether `stored` is before `known`, although the log still has the records up to there.
+        """Return whether `stored` is behind `known`, in a partition that others may have committed since.
 
-        If the topic was deleted, or its log was truncated before `known`, a lower offset is right and no lost commit.
+        If the topic was deleted, or its log was truncated before `known`, it is right that a commit says less.
         """
         topic = self._commits.get_topic(partition) or self._engine().topics.get(partition.topic)
-        if stored.offset >= known.position.offset or topic is None or topic.id != known.topic_id:
+        if topic is None or topic.id != known.topic_id or not _has_gone_back(known.reach, stored):
             return False
         end_offset = await self._commits.find_truncation_offset(partition, known.position.leader_epoch)
-        return end_offset is None or end_offset >= known.position.offset
+        if end_offset is None:
+            return True
+        return end_offset >= known.position.offset and _has_gone_back(known.reach.cut_at(end_offset), stored)
 
-    async def _repair(self, state: PartitionState, lost_offset: int, stored_offset: int) -> None:
+    async def _repair(self, state: PartitionState, lost: CommitReach, stored: CommitReach) -> None:
         """Report a lost commit, and let its records be handled again, by assigning the partition anew.
 
         But if transactions have stored their results, and those are still committed, only repeat the commit.
@@ -206,7 +218,7 @@ class LostCommits:
         partition = state.partition
         handles_again = self._always_handles_again
         if not handles_again:
-            are_committed = await self.results.check_committed(self._engine(), partition, stored_offset)
+            are_committed = await self.results.check_committed(self._engine(), partition, stored)
             if are_committed is None:
                 return  # a server does not respond, so the next check decides
             handles_again = not are_committed
@@ -222,15 +234,16 @@ class LostCommits:
         ):
             return
         if handles_again:
-            self._report(partition, lost_offset, self._describe_rerun())
+            self._report(partition, lost, self._describe_rerun())
             self._last_commits.pop(partition, None)
             state.rebalancing = True  # stops reads and polls
             membership.reassign(partition)
             return
-        self._report(partition, lost_offset, "The results of its records are still committed, so it is repeated.")
+        self._report(partition, lost, "The results of its records are still committed, so it is repeated.")
         async with self._commits.lock, membership.transaction_lock:
             if known := self._last_commits.get(partition):  # only now: a later commit may have ended during the wait
                 await self._commits.commit_with_lock_held({partition: (known.position, state)}, replaces_lost=True)
+                self.on_repeated(partition)
 
     def _describe_rerun(self) -> str:
         """Return the part of the log line that says what a lost commit means if it is not repeated.
@@ -244,16 +257,30 @@ class LostCommits:
             consequence += " If no commit is left, auto_offset_reset may skip records."
         return f"{consequence} Fix: check that the recent records of this partition have their results or dead letters."
 
-    def _report(self, partition: TopicPartition, lost_offset: int, consequence: str) -> None:
-        """Log and count a lost commit, unless it makes no difference."""
-        if lost_offset == 0 and not self._can_skip_records:  # without a commit, reading begins at the start, too
+    def _report(self, partition: TopicPartition, lost: CommitReach, consequence: str) -> None:
+        """Log and count a lost commit, unless it makes no difference. All its records lie before the logged offset."""
+        if lost.done_end == 0 and not self._can_skip_records:  # without a commit, reading begins at the start, too
             return
         log.error(
             "%s: %s has lost the commit of offset %d in group %r. %s",
             partition,
             self._engine().server,
-            lost_offset,
+            lost.done_end,
             self._group,
             consequence,
         )
         self._commits.reruns["lost_commit"] += 1
+
+
+def _has_gone_back(known: CommitReach, stored: Committed) -> bool:
+    """Return whether `stored` is behind `known` in a way that no seek and no later owner explains."""
+    if stored.offset < known.offset:
+        return True
+    reach = measure_reach(stored.offset, stored.metadata)
+    if not reach.has_note:
+        # A seek drops the note, and has no leader epoch. A consumer that knows no notes drops it as it moves on.
+        return known.has_note and stored.offset == known.offset and stored.leader_epoch >= 0
+    is_same_journal = bool(known.journal) and reach.journal == known.journal
+    if known.may_skip and not is_same_journal:
+        return reach.is_behind(known.without_count())
+    return reach.is_behind(known)

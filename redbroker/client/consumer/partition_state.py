@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.commit_reach import CommitReach
 
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
@@ -74,7 +75,7 @@ class PartitionState:
         "batches",
         "buffered_bytes",
         "committed",
-        "confirmed_offset",
+        "confirmed",
         "default_epoch",
         "default_offset",
         "end_offset",
@@ -113,7 +114,7 @@ class PartitionState:
         self.fetch_offset = UNKNOWN
         self.finished_offset = UNKNOWN
         self.committed = UNKNOWN  # what the group has stored, if this consumer knows it
-        self.confirmed_offset = UNKNOWN  # the last offset that the group has stored for certain
+        self.confirmed = CommitReach.without_note(UNKNOWN)  # the last commit that the group has stored for certain
         self.record_epoch = -1  # leader epoch of the position; -1 if it is unknown
         self.was_polled = False  # whether the caller has received a record
         self.polled_end_offset = UNKNOWN  # after the last polled record, or where the caller has sought since

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.client.consumer.commit_reach import CommitReach, measure_reach
 from redbroker.engine.log.reading import Read, ReadResult
 from redbroker.wire.records import read_header
 
@@ -28,13 +29,13 @@ READ_BYTES = 1
 
 
 class LastResult(NamedTuple):
-    """Where the results of a transaction end in one partition, and the offset that was committed with them.
+    """Where the results of a transaction end in one partition, and the commit that was made with them.
 
     `producer` identifies the transaction. After a loss, other records can have the offsets of its results.
     """
 
     end_offset: int
-    committed_offset: int
+    commit: CommitReach
     producer: ProducerEpoch
 
 
@@ -46,7 +47,7 @@ class StoredResults:
 
     def __init__(self) -> None:
         self._by_source: dict[TopicPartition, dict[tuple[UUID, int], LastResult]] = {}
-        self._start_offsets: dict[TopicPartition, int] = {}
+        self._start_commits: dict[TopicPartition, CommitReach] = {}
 
     def note(
         self,
@@ -57,25 +58,27 @@ class StoredResults:
         """Remember a committed transaction: its offsets, and where its results end, by topic id and partition."""
         for source, commit in offsets.items():
             last_results = self._by_source.setdefault(source, {})
+            reach = measure_reach(commit.offset, commit.metadata)
             for target, end_offset in end_offsets.items():
-                last_results[target] = LastResult(end_offset, commit.offset, producer)
+                last_results[target] = LastResult(end_offset, reach, producer)
 
-    def begin(self, source: TopicPartition, start_offset: int) -> None:
+    def begin(self, source: TopicPartition, start: CommitReach) -> None:
         """Note that a newly assigned partition begins at this commit. The results before it are unknown."""
         self._by_source.pop(source, None)
-        self._start_offsets[source] = start_offset
+        self._start_commits[source] = start
 
-    async def check_committed(self, engine: ClientEngine, source: TopicPartition, stored_offset: int) -> bool | None:
-        """Return whether the results of all commits of `source` after `stored_offset` are committed for certain.
+    async def check_committed(self, engine: ClientEngine, source: TopicPartition, stored: CommitReach) -> bool | None:
+        """Return whether the results of all commits of `source` after `stored` are committed for certain.
 
         Results are the records that those transactions have sent. A log loses only its end, so only the last one in
         each partition is read. Return None if a server does not respond.
         """
-        if stored_offset < self._start_offsets.get(source, -1):  # results from before the assignment are unknown
+        start = self._start_commits.get(source)
+        if start is not None and stored.is_behind(start):  # results from before the assignment are unknown
             return False
         for (topic_id, partition), last_result in list(self._by_source.get(source, {}).items()):
             topic = engine.topics.by_id(topic_id)  # None if it was deleted, with its results
-            if topic is None or last_result.committed_offset <= stored_offset:
+            if topic is None or not stored.is_behind(last_result.commit):
                 continue
             read = Read(topic, partition, last_result.end_offset - 1, READ_BYTES, committed=True)
             is_committed = await _check_result(engine, read, last_result.producer)

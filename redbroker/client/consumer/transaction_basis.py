@@ -13,6 +13,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.consumer.commit_reach import CommitReach, measure_reach
 
 if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
@@ -46,11 +47,11 @@ class TransactionBasis:
         self._group = group
         self._commits = commits
         self._positions: list[ReadPosition] = []
-        self._confirmed_offsets: dict[TopicPartition, int] = {}
+        self._confirmed: dict[TopicPartition, CommitReach] = {}
         self._truncated: list[PartitionState] = []
         for state in commits.list_assigned():
-            if state.confirmed_offset >= 0:
-                self._confirmed_offsets[state.partition] = state.confirmed_offset
+            if state.confirmed.offset >= 0:
+                self._confirmed[state.partition] = state.confirmed
             if state.partition in partitions and state.topic is not None and state.record_epoch >= 0:
                 self._positions.append(ReadPosition(state, state.topic, state.position, state.record_epoch))
 
@@ -67,14 +68,15 @@ class TransactionBasis:
         if self._truncated:
             message = f"{self._truncated[0].partition} has lost records that the member has read"
             return KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, message)
-        if not checks_commits or not self._confirmed_offsets:
+        if not checks_commits or not self._confirmed:
             return None
         try:
-            stored = await engine.offsets.fetch(self._group, list(self._confirmed_offsets))
+            stored = await engine.offsets.fetch(self._group, list(self._confirmed))
         except KafkaError as error:
             return error
-        if any(stored[partition].offset < offset for partition, offset in self._confirmed_offsets.items()):
-            return KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, "an earlier commit of the member is not stored")
+        for partition, commit in stored.items():
+            if measure_reach(commit.offset, commit.metadata).is_behind(self._confirmed[partition]):
+                return KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, "an earlier commit of the member is not stored")
         return None
 
     async def repair_truncations(self) -> None:

@@ -2,7 +2,8 @@
 
 An entry is `[offset, leader epoch, metadata, commit ms, topic id]`. The topic id is there because an offset means
 nothing in another topic with the same name: after a topic is deleted, its committed offsets are not found.
-`Maintenance` deletes such entries. A later version may append more, which the next commit of this version removes.
+`Maintenance` deletes such entries. A handler appends its `Commit.done_count`. A later version may append more, which the
+next commit of this version removes.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -34,7 +35,8 @@ class Commit(NamedTuple):
     """One offset to commit. `leader_epoch` is -1 if the client does not know it.
 
     With a `previous_offset`, the commit is rejected with FENCED_MEMBER_EPOCH if the stored offset is lower than that.
-    Kafka's protocol has no such field.
+    The same holds for `previous_done_count`, if the stored commit has a `done_count`: how many offsets it calls done,
+    also by the note in its metadata. Kafka's protocol has no such fields.
     """
 
     topic: str
@@ -43,6 +45,8 @@ class Commit(NamedTuple):
     leader_epoch: int = -1
     metadata: str = ""
     previous_offset: int = -1
+    done_count: int = -1
+    previous_done_count: int = -1
 
 
 class Committed(NamedTuple):
@@ -117,7 +121,7 @@ class Offsets:
         encoded_commits: list[Any] = []
         for commit, error in zip(commits, errors, strict=True):
             if error is None:
-                encoded_commits += (*self._encode_commit(commit), commit.previous_offset)
+                encoded_commits += (*self._encode_commit(commit), commit.previous_offset, commit.previous_done_count)
         keys = self._group_keys(name)
         script_keys: tuple[bytes, ...] = (keys.head, keys.sessions, keys.beats, keys.assignment, keys.offsets)
         if transaction:
@@ -292,7 +296,12 @@ class Offsets:
         """Encode a commit as its field, and its JSON entry in two parts. The script puts the commit time in between."""
         topic = self._topics.get(commit.topic)
         before_time = orjson.dumps([commit.offset, commit.leader_epoch, commit.metadata])[:-1] + b","  # without `]`
-        after_time = b"]" if topic is None else b',"%s"]' % topic.hex
+        if topic is None:
+            after_time = b"]"
+        elif commit.done_count < 0:
+            after_time = b',"%s"]' % topic.hex
+        else:
+            after_time = b',"%s",%d]' % (topic.hex, commit.done_count)
         return encode_partition_field(TopicPartition(commit.topic, commit.partition)), before_time, after_time
 
     async def _decode(self, entries: Sequence[bytes | None]) -> list[Committed]:

@@ -18,12 +18,13 @@
 -- group had no value and no offsets; then the caller adds it to the list of groups.
 --
 -- `previous_offset` is -1, or an offset that the member has committed before. If the stored one is lower, Redis has
--- lost that commit. Then nothing is stored, because the new commit would hide the loss.
+-- lost that commit. Then nothing is stored, because the new commit would hide the loss. While a key waits, the offset
+-- stays the same. Then `previous_done_count` shows the loss, if the stored entry ends with such a count.
 --
 -- KEYS     head sessions beats assignment offsets
 -- OPTIONAL offset_transactions pending_offsets
 -- ARGV     member_id epoch:int instance api_version:int transaction
--- REST     partition before after previous_offset
+-- REST     partition before after previous_offset previous_done_count
 -- RETURNS  is_new_group
 -- ERRORS   UNKNOWN_MEMBER_ID FENCED_INSTANCE_ID ILLEGAL_GENERATION STALE_MEMBER_EPOCH REBALANCE_IN_PROGRESS
 -- ERRORS   GROUP_ID_NOT_FOUND UNSUPPORTED_VERSION CONCURRENT_TRANSACTIONS INVALID_TXN_STATE FENCED_MEMBER_EPOCH
@@ -65,20 +66,25 @@ end
 local function may_commit(member_id, epoch, current_epoch)
   if epoch == current_epoch then return true end
   if group_type == 'classic' or epoch > current_epoch then return false end
-  for i = REST, #ARGV, 4 do
+  for i = REST, #ARGV, 5 do
     if not has_owned_since(ARGV[i], member_id, epoch) then return false end
   end
   return true
 end
 
--- Returns whether the stored offset of a partition of this call is lower than its `previous_offset`.
+-- Returns whether the stored commit of a partition of this call is behind its previous one.
 local function has_lost_a_commit()
-  for i = REST, #ARGV, 4 do
+  for i = REST, #ARGV, 5 do
     local previous_offset = ARGV[i + 3] + 0
     if previous_offset >= 0 then
       local stored_entry = redis.call('HGET', offsets, ARGV[i]) or ''
       local stored_offset = (string.match(stored_entry, '^%[(%d+)') or -1) + 0
       if stored_offset < previous_offset then return true end
+      local previous_done_count = ARGV[i + 4] + 0
+      if previous_done_count > previous_offset then
+        local stored_done_count = string.match(stored_entry, ',%d+,"%x+",(%d+)%]$')
+        if stored_done_count and stored_done_count + 0 < previous_done_count then return true end
+      end
     end
   end
   return false
@@ -118,7 +124,7 @@ local is_new_group = (group_type or redis.call('EXISTS', offsets) == 1) and 0 or
 local now = clock()
 if transaction == '' then
   local time = string.format('%d', now)
-  for i = REST, #ARGV, 4 do
+  for i = REST, #ARGV, 5 do
     local partition = ARGV[i]
     local before = ARGV[i + 1]
     local after = ARGV[i + 2]
@@ -136,7 +142,7 @@ else
     return reject('INVALID_TXN_STATE', 'the transaction has ended')
   end
   local partitions = {transaction_state == 'open' and redis.call('HGET', pending_offsets, producer) or ''}
-  for i = REST, #ARGV, 4 do
+  for i = REST, #ARGV, 5 do
     local partition = ARGV[i]
     local before = ARGV[i + 1]
     local after = ARGV[i + 2]

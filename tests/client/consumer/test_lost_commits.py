@@ -13,9 +13,12 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.lost_commits import CHECK_S, LostCommits
 from redbroker.client.consumer.stored_results import StoredResults
+from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.memory.storage import MemoryStorage
+from redbroker.engine.rules.done_journal import JournalPointer
+from redbroker.engine.rules.done_records import DoneRecords, format_done, name_key, name_type
 from redbroker.engine.transactions.members import transactional_id_of
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, committed, orders, reader, values
@@ -205,3 +208,92 @@ async def test_a_lost_commit_is_repeated_before_the_next_owner_begins(connection
             await until(other.assignment)
             [moved] = other.assignment()
             assert moved in await committed(connection, "g")
+
+
+# --- while a key waits at offset 1, commits differ only in their notes ---------------------------------------------
+
+
+def note(end: int, open_end: int = 2, **open_fields: dict[bytes, int]) -> str:
+    """Return a note in which all from `open_end` to before `end` is done."""
+    done = DoneRecords(end, -1, [(1, open_end)], open_names={}, open_types={})
+    return format_done(1, done._replace(**open_fields).pack())
+
+
+def journal(letter: str, end: int, open_count: int = 1) -> str:
+    return JournalPointer(letter * 16, 1, end, leader_epoch=-1, first_open=1, open_count=open_count).format(1)
+
+
+SKIPS = {name_type("Refund"): 2}
+WAITING_KEYS = {name_key(b"anna"): 2}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "is_lost"),
+    [
+        ("", note(9), True),
+        (note(5), note(9), True),
+        (note(9, open_end=3), note(9), True),
+        (note(5), journal("a", 9), True),
+        (journal("a", 9, open_count=2), journal("a", 9), True),
+        (note(9), "open 0:1 " + note(9), False),
+        (note(9), journal("a", 9), False),
+        (note(9, open_end=4), note(9, open_names=WAITING_KEYS), False),
+    ],
+)
+async def test_a_lost_note_is_not_hidden_by_the_next_commit_and_is_repeated(
+    connection: Connection, earlier: str, later: str, is_lost: bool
+) -> None:
+    storage = connection.engine.storage
+    async with open_member(connection, commits=False) as (consumer, _):
+        await consumer.commit({FIRST: OffsetAndMetadata(1, earlier)})
+        entry = await storage.call(OFFSETS_KEY, "HGET", OFFSETS_KEY, "orders:0")
+        await consumer.commit({FIRST: OffsetAndMetadata(1, later)})
+        await storage.call(OFFSETS_KEY, "HSET", OFFSETS_KEY, "orders:0", entry)
+        if is_lost:
+            with raises_code(ErrorCode.FENCED_MEMBER_EPOCH):
+                await consumer.commit({FIRST: 10})
+        assert await poll_after_checks(consumer) == []
+        stored = await connection.engine.offsets.fetch("g")
+        assert stored[FIRST].metadata == (later if is_lost else earlier)
+        assert consumer.commits.reruns["lost_commit"] == int(is_lost)
+        await consumer.commit({FIRST: 10})
+
+
+@pytest.mark.parametrize("is_assigned_again", [False, True])
+@pytest.mark.parametrize(
+    ("own", "stored", "is_lost"),
+    [
+        pytest.param(note(9), Commit(*FIRST, 1, 0), True, id="no note"),
+        pytest.param(note(9), Commit(*FIRST, 1, 0, note(9, open_end=3)), True, id="earlier note"),
+        pytest.param(note(9, open_types=SKIPS), Commit(*FIRST, 1, 0, note(5)), True, id="earlier note, with skips"),
+        pytest.param(journal("a", 9), Commit(*FIRST, 1, 0, journal("a", 9, 2)), True, id="earlier entry"),
+        pytest.param(note(9), Commit(*FIRST, 1), False, id="seek"),
+        pytest.param(note(9), Commit(*FIRST, 2, 0), False, id="consumer without notes"),
+        pytest.param(note(9), Commit(*FIRST, 1, 0, journal("b", 12, 4)), False, id="next owner"),
+        pytest.param(note(9, open_types=SKIPS), Commit(*FIRST, 1, 0, note(9, 3)), False, id="skip is open again"),
+        pytest.param(journal("a", 9), Commit(*FIRST, 1, 0, journal("b", 9, 2)), False, id="the same, in a journal"),
+    ],
+)
+async def test_a_lost_note_is_told_from_what_others_commit(
+    connection: Connection, own: str, stored: Commit, is_lost: bool, is_assigned_again: bool
+) -> None:
+    async with open_member(connection, commits=False) as (consumer, lost):
+        await consumer.commit({FIRST: OffsetAndMetadata(1, own)})
+        await consumer.unsubscribe()
+        await connection.engine.offsets.commit("g", [stored])
+        if is_assigned_again:
+            await lost.check_start(await connection.engine.offsets.fetch("g"))
+        else:
+            await lost.check_given_up()
+        assert consumer.commits.reruns["lost_commit"] == int(is_lost)
+
+
+async def test_a_note_is_not_lost_if_its_records_are_gone(connection: Connection) -> None:
+    async with open_member(connection, commits=False) as (consumer, lost):
+        leader_epoch = consumer.commits.get_leader_epoch(FIRST)
+        await consumer.commit({FIRST: OffsetAndMetadata(1, note(3), leader_epoch)})
+        await consumer.unsubscribe()
+        await truncate_log(connection.engine.storage, FIRST)
+        await connection.engine.offsets.commit("g", [Commit(*FIRST, 1, leader_epoch)])
+        await lost.check_given_up()
+        assert consumer.commits.reruns["lost_commit"] == 0

@@ -113,6 +113,7 @@ class SubscriptionCommits:
         self.skipped_events = skipped_events
         self._done_notes = done_notes
         self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None)
+        self._lost_commits.on_repeated = done_notes.ask_for_new_note
         # Without a record, a partition can have an offset here after it has passed transaction markers.
         consumer.commits.forget_position = lambda partition: self.forget([partition])
         self._committable_offsets = committable_offsets

@@ -195,6 +195,11 @@ class DoneNotes:
                 for name in notes.journal.give_up_unused(metadata):
                     self._bookkeeping.add(partial(self._journals.delete, self._group, partition, name))
 
+    def ask_for_new_note(self, partition: TopicPartition) -> None:
+        """Let the next commit make its note anew, which replaces a journal of which Redis has lost entries."""
+        if notes := self._partitions.get(partition):
+            notes.tries.ask_for_another()
+
     def shrink(self) -> None:
         """Make shorter notes from now on, because the cluster has rejected a commit as too long."""
         self._metadata_max = METADATA_MIN
