@@ -274,7 +274,7 @@ async def test_a_lost_note_is_not_hidden_by_the_next_commit_and_is_repeated(
         pytest.param(journal("a", 9), Commit(*FIRST, 1, 0, journal("b", 9, 2)), False, id="the same, in a journal"),
     ],
 )
-async def test_a_lost_note_is_told_from_what_others_commit(
+async def test_a_lost_note_is_reported_but_not_what_others_commit(
     connection: Connection, own: str, stored: Commit, is_lost: bool, is_assigned_again: bool
 ) -> None:
     async with open_member(connection, commits=False) as (consumer, lost):

@@ -12,9 +12,11 @@ from redbroker.app.handlers.commit.own_note import OwnNote
 from redbroker.app.handlers.order.backlog import Backlog
 from redbroker.app.handlers.order.item import Item
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.consumer.commit_reach import measure_reach
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.offsets import Committed
 from redbroker.engine.rules.done_journal import parse_pointer
+from redbroker.engine.rules.done_records import DoneRecords, format_done, name_type
 from redbroker.engine.rules.group_position import GroupPosition
 from redbroker.engine.rules.used_attempts import UsedAttempts
 from tests.support.reading import FIRST
@@ -92,6 +94,9 @@ async def own_partition(journals: Journals, commit: Committed, committed_state: 
             pointer = await writer.write(note)
         except KafkaError:
             continue
+        reach = measure_reach(0, pointer.format(0))
+        assert reach.done_count == len(noted_done)
+        assert not reach.is_behind(measure_reach(0, commit.metadata))
         commit = Committed(0, -1, pointer.format(0))
         committed_state = (noted_done, noted_attempts)
         assert parse_pointer(0, commit.metadata) == pointer
@@ -114,3 +119,25 @@ async def test_each_commit_has_exactly_the_done_records_and_attempts(
     state: State = (set(), {})
     for _ in range(5):
         commit, state = await own_partition(journals, commit, state)
+
+
+async def test_a_note_ends_no_earlier_than_the_inherited_one_whose_skipped_event_is_open_again() -> None:
+    async def read_type_name(_record: ConsumerRecord) -> str:
+        return "Refund"
+
+    done = DoneRecords(2, -1, open_ranges=[(0, 1)], open_names={}, open_types={name_type("Refund"): 1})
+    inherited = InheritedNote(
+        "g",
+        FIRST,
+        Committed(0, -1, format_done(0, done.pack())),
+        commits=SimpleNamespace(get_leader_epoch=lambda _: -1),
+        journals=None,
+        skipped_events=SimpleNamespace(read_type_name=read_type_name),
+    )
+    backlog = Backlog(0, is_parallel=False)
+    for offset in range(2):
+        record = ConsumerRecord("orders", 0, offset, 0, None, None)
+        assert not await inherited.contains(record)
+        backlog.add(Item(offset, None, record), offset + 1)
+    note = OwnNote(backlog, inherited, leader_epoch=-1, first_skips={}, earlier_end=0).describe()
+    assert (note.end, list(note.open_ranges)) == (2, [(0, 2)])
