@@ -2,8 +2,8 @@
 
 An entry is `[offset, leader epoch, metadata, commit ms, topic id]`. The topic id is there because an offset means
 nothing in another topic with the same name: after a topic is deleted, its committed offsets are not found.
-`Maintenance` deletes such entries. A handler appends its `Commit.done_count`. A later version may append more, which the
-next commit of this version removes.
+`Maintenance` deletes such entries. A handler appends its `Commit.done_count`. A later version may append more, which
+the next commit of this version removes.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence

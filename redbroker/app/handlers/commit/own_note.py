@@ -55,7 +55,7 @@ class OwnNote:
             self.own_end = max(earlier_end, backlog.read_end)
             first_later_open, later_open_count = inherited.measure_open(self.own_end)
         else:
-            # Events that the previous owner has skipped can be open again. An earlier end would look like a lost commit.
+            # The previous owner's skipped events can be open again. An earlier end would look like a lost commit.
             inherited_end = 0 if inherited is None else inherited.done.end
             self.own_end = max(earlier_end, inherited_end, backlog.done_end, backlog.first_unfinished)
             first_later_open = self.own_end
