@@ -20,6 +20,7 @@ class Planted(NamedTuple):
     file: str
     right: str
     wrong: str
+    first_seed: int = 0
 
 
 FAULTS = {
@@ -77,6 +78,7 @@ FAULTS = {
         "client/consumer/lost_commits.py",
         'log.error(\n            "%s: %s has lost',
         'log.debug(\n            "%s: %s has lost',
+        first_seed=431,  # few seeds have `exactly_once`, and lose commits but no results
     ),
     "a commit of a stream task that is sent again runs again": Planted(
         "streams", "features/streams/lua/commit_task.lua", "if tonumber(stored_number) == number then return 0 end", ""
@@ -100,7 +102,8 @@ def test_the_simulation_finds_it(name: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "redbroker", tmp_path / "redbroker")
     path = tmp_path / "redbroker" / fault.file
     path.write_text(path.read_text().replace(fault.right, fault.wrong))
-    code, output = simulated(tmp_path, "--seed=0", f"--runs={RUNS}", f"--load={fault.load}", "--processes=1")
+    seeds = (f"--seed={fault.first_seed}", f"--runs={RUNS}", f"--load={fault.load}")
+    code, output = simulated(tmp_path, *seeds, "--processes=1")
     print(output)
     assert code == 1
     [seed] = re.findall(r"repeat it: make simulate SEED=(\d+) RUNS=1", output)
