@@ -145,8 +145,10 @@ def _compare_as_caller(caller: Party, worker: Party, parties: TopicParties, code
         side = sides[function]
         old_calls = _select_sides(old_callers, function)
         old_reads = [read for old_call in old_calls if old_call for read in old_call.replies]
-        if side is None or not side.replies:
-            if old_reads:
+        if side is None or not side.replies:  # the worker has 0.12.0
+            is_typed = code.get_result_type(function) is not Any
+            may_pass_type = not function and not worker.is_own
+            if old_reads or (not any(old_calls) and (is_typed or may_pass_type)):
                 yield [Finding(_name_reply(function), "unknown", f"cannot be compared: the worker {EARLIER_RELEASE}")]
         elif old_reads:
             findings = _compare_answers(side.answers, call.answers)

@@ -112,6 +112,8 @@ def test_a_caller_whose_type_is_not_known() -> None:
     assert check("shop", build_caller(), {"pricing": build_worker(None)}) == "safe"
     deployed = {"shop": build_caller(Price), "pricing": build_worker(Price)}
     assert check("shop", build_caller(), deployed, as_release="pricing") == "unknown"
+    assert check("shop", build_caller(), {"pricing": build_worker(Price)}, as_release="pricing") == "unknown"
+    assert check("shop", build_caller(), {**deployed, "shop": build_caller()}, as_release="pricing") == "safe"
 
 
 @pytest.mark.parametrize(
