@@ -12,6 +12,7 @@ from pydantic import TypeAdapter
 from redbroker.app.shapes.node_table import NodeTable, Undescribable
 from redbroker.app.shapes.pydantic_nodes import PydanticNodes
 from redbroker.app.shapes.shape import ANY, NULL, TOO_LARGE, Field, Node, Shape, make_unknown_shape
+from redbroker.base.type_aliases import resolve_aliases
 from redbroker.client.serializers import has_structs
 from redbroker.client.values.windowed_key import WindowedKey
 
@@ -78,6 +79,7 @@ def _describe_value(table: NodeTable, annotation: Any, *, writes: bool) -> Node:
 
 
 def _describe_json(table: NodeTable, annotation: Any, *, writes: bool, strict_numbers: bool = False) -> Node:
+    annotation = resolve_aliases(annotation)
     if has_structs(annotation):
         from redbroker.app.shapes.msgspec_nodes import MsgspecNodes
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 import pytest
 
 from redbroker import RedBroker, RequestFailed
@@ -26,6 +27,13 @@ class Offer:
     currency: str
 
 
+class Cents(msgspec.Struct):
+    cents: int
+
+
+type MaybeCents = Cents | None
+
+
 class Unknown(Exception):
     product: str
 
@@ -39,6 +47,7 @@ REPLIES: dict[Any, Any] = {
     Amount: Amount(1),
     Offer: Offer(1, "EUR"),
     Price | None: None,
+    MaybeCents: None,
     list[Price]: [Price(1)],
     str: "a",
     int: 7,
