@@ -11,7 +11,7 @@ from pydantic_core import from_json
 from redbroker.admin.reports import catalog
 from redbroker.admin.visible_renames import load_visible_renames
 from redbroker.app.shapes.rejections import build_explainer
-from redbroker.app.shapes.shape import Shape, decode_shape, make_unknown_shape
+from redbroker.app.shapes.shape import UNREADABLE, Shape, decode_shape
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.engine.groups.renames import find_new_name
@@ -27,10 +27,14 @@ class TypeReader:
 
     def __init__(self, row: DeclarationRow) -> None:
         self._name = row["name"]
-        self._explain_value = build_explainer(_get_shape(row), is_call=_is_call(row))
+        self._explain_value = build_explainer(_parse_shape(row["shape"]), is_call=_is_call(row))
+        self._key_name, key_shape = _get_key_type(row)
+        self._explain_key = build_explainer(_parse_shape(key_shape))
 
     def explain(self, key: bytes | None, value: bytes | None) -> str:
         """Return what it cannot decode and why, or an empty string. Each type can decode a missing key or value."""
+        if key is not None and self._explain_key and (problem := self._explain_key(key)):
+            return f"the key as {self._key_name}: {problem}"
         if value is not None and self._explain_value and (problem := self._explain_value(value)):
             return f"the value as {self._name}: {problem}"
         return ""
@@ -141,23 +145,32 @@ def _build_versions(rows: Sequence[DeclarationRow], sent_rows: Sequence[Declarat
 def _find_other_keys(tag_field: str, sent_rows: Sequence[DeclarationRow]) -> tuple[str, ...]:
     """Return the name and the written alias of a tag, under which a group also looks for it. Empty if not known."""
     for row in sent_rows:
-        outermost = next((node for node in _get_shape(row).nodes if node.kind == "record"), None)
+        outermost = next((node for node in _parse_shape(row["shape"]).nodes if node.kind == "record"), None)
         for field in outermost.fields if outermost else ():
             if tag_field in (field.name, *field.keys):
                 return field.name, *field.keys
     return ()
 
 
-def _get_shape(row: DeclarationRow) -> Shape:
-    return make_unknown_shape(row["reason"]) if row["shape"] is None else decode_shape(row["shape"].encode())
+def _parse_shape(stored: str | None) -> Shape:
+    return UNREADABLE if stored is None else decode_shape(stored.encode())
+
+
+def _get_key_type(row: DeclarationRow) -> tuple[str, str | None]:
+    """Return the name and the stored shape of a reader's keys. The shape is None unless their type decodes them."""
+    for part in row.get("parts", ()):
+        if part["kind"] == "key":
+            return part["name"], part["shape"]
+    return "", None
 
 
 def _has_shape(row: DeclarationRow) -> bool:
-    return row["shape"] is not None
+    _, key_shape = _get_key_type(row)
+    return bool(row["shape"] or key_shape)
 
 
 def _identify_type(row: DeclarationRow) -> tuple[object, ...]:
-    return row["shape"], row["tag_field"], *row["tags"]
+    return row["shape"], _get_key_type(row), row["tag_field"], *row["tags"]
 
 
 def _is_call(row: DeclarationRow) -> bool:

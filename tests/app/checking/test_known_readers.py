@@ -9,6 +9,7 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
+from uuid import UUID
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -125,10 +126,11 @@ def fails(decode: Callable[..., Any], *arguments: Any) -> bool:
 def test_the_verdict_is_that_of_the_app(services: Services) -> None:
     app = RedBroker(services.url)
     app.topic("all", value=Paid | Shipped).subscribe(group="all")(lambda event: None)
-    app.topic("some", value=Paid | Shipped).group("some").on(Paid)(lambda event: None)
+    app.topic("some", key=int, value=Paid | Shipped).group("some").on(Paid)(lambda event: None)
     app.topic("aliased", value=Held).group("aliased").on(Held)(lambda event: None)
     app.topic("own", value=Paid, value_deserializer=lambda data: Paid(cents=1)).subscribe(group="own")(lambda _: None)
-    app.topic("text", value=str).subscribe(group="text")(lambda text: None)
+    app.topic("text", key=str, value=str).subscribe(group="text")(lambda text: None)
+    app.topic("keys", key=UUID).subscribe(group="keys")(lambda value: None)
 
     @app.queue("mails").function
     def mail(cents: int, note: str = "") -> None: ...
@@ -138,15 +140,16 @@ def test_the_verdict_is_that_of_the_app(services: Services) -> None:
     tags += [{key: tag} for key in ("eventType", "event_type") for tag in ("paid", "shipped", "new", None)]
     contents: list[Any] = [{}, {"cents": 1}, {"cents": "1"}, {"cents": "one"}, {"carrier": "a"}]
     values = [json.dumps(tag | content).encode() for tag, content in itertools.product(tags, contents)]
+    keys = [None, b"7", b'"7"', b"ann", b"\xff", str(UUID(int=7)).encode(), f'"{UUID(int=7)}"'.encode()]
     for subscription in app._declared.subscriptions:
         topic = subscription.topic.name
         readers = services.load_readers(topic)
-        for value in [*values, None, b"", b"[]", b"\xff"]:
-            record = ConsumerRecord(topic, 0, 0, 0, None, value, [], 0)
-            is_refused = bool(readers.explain(None, value))
+        for key, value in itertools.product(keys, [*values, None, b"", b"[]", b"\xff"]):
+            record = ConsumerRecord(topic, 0, 0, 0, key, value, [], 0)
+            is_refused = bool(readers.explain(key, value))
             has_failed = fails(decode_with_type, subscription, record)
-            is_exact = topic in ("some", "text")  # `all` also fails if the type would be a guess
-            assert is_refused == has_failed if is_exact else is_refused <= has_failed, (topic, value)
+            is_exact = topic in ("some", "text", "keys")  # `all` also fails if the type would be a guess
+            assert is_refused == has_failed if is_exact else is_refused <= has_failed, (topic, key, value)
     readers = services.load_readers("mails")
     for arguments in [*contents, {"cents": 1, "other": 1}, None]:
         value = json.dumps({"function": "mail", "arguments": arguments}).encode()
@@ -156,14 +159,15 @@ def test_the_verdict_is_that_of_the_app(services: Services) -> None:
 
 
 def test_produce_checks_a_whole_file_first(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:
-    services.start(services.create_app(value=Order))
+    services.start(services.create_app(key=int, value=Order))
+    assert "cannot decode the key as int" in services.run("produce orders -k = --file", f"ann={GOOD}").err
     large_lines = [json.dumps({"cents": number, "note": "a" * 400_000}) for number in range(4)]  # several chunks
     result = services.run("produce orders --file", *large_lines, BAD)
     assert result.code == 2
     assert f"Line 5 is refused. {REFUSAL} To send it anyway, add --unchecked. Nothing was stored." in " ".join(
         result.err.split()
     )
-    assert "cents: Input should be" in services.run("produce orders --csv --key id --file", "id,cents", "a,one").err
+    assert "cents: Input should be" in services.run("produce orders --csv --key id --file", "id,cents", "1,one").err
     assert services.list_values() == []
     assert services.run("produce orders --file", *large_lines).code == 0
     monkeypatch.setattr(parsed_copy, "COPY_BYTES_MAX", 1)
