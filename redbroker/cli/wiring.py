@@ -36,11 +36,16 @@ def _load_wait_for_result() -> None:
     import redbroker.features.jobs.requests.wait_for_result  # noqa: F401
 
 
+def _load_wait_for_requests() -> None:
+    import redbroker.features.jobs.requests.wait_for_requests  # noqa: F401
+
+
 JOB_APIS = {
     21_061: FeatureApi(low=0, high=0, load=_load_change_queue),
     21_062: FeatureApi(low=0, high=0, load=_load_call_queues),
     21_063: FeatureApi(low=0, high=0, load=_load_lock_jobs),
     21_066: FeatureApi(low=0, high=0, load=_load_wait_for_result),
+    21_078: FeatureApi(low=0, high=0, load=_load_wait_for_requests),
 }
 """The APIs of `features/jobs/apis.py`, by their keys. A worker advertises them without importing any part of jobs."""
 

@@ -193,6 +193,17 @@ class Notifications:
         finally:
             state.readers = tuple(other for other in state.readers if other is not reader)
 
+    @contextlib.contextmanager
+    def listening(self, channel: bytes, callback: Callable[[bytes], None]) -> Iterator[None]:
+        """Call `callback` during the block, as `listen` does. The subscription stays until it has been idle."""
+        state = self._ensure_channel(channel)
+        state.listeners = [*state.listeners, callback]
+        try:
+            yield
+        finally:
+            state.listeners = [other for other in state.listeners if other is not callback]
+            state.idle_since_s = self._loop.time()
+
     def release(self, channel: bytes) -> None:
         """End the subscription to a channel now, unless it is in use. Otherwise it ends when it has been idle."""
         state = self._channels.get(channel)

@@ -104,7 +104,7 @@ class Sender:
         self.topics = topics
         self.queues = queues
         self.to_bytes = to_bytes
-        self._add_headers = add_headers
+        self.add_headers = add_headers
         self._has_own_limit = config.has_own_limit
         self.schemas = AppSchemas(config.max_block_ms / 1000)
         self.clock = Clock()
@@ -116,7 +116,7 @@ class Sender:
         self.late_start: LateStart | None = None
         """Is set while the app runs, but has not connected and prepared its topics."""
         self.waiting_job_counts = Counter[str]()
-        """The delayed and unique jobs that were stored, by topic. They do not pass the producer."""
+        """The delayed and unique jobs, and the requests, that were sent, by topic. They do not pass the producer."""
         self.relayed_ids: set[bytes] = set()
         """The `outbox-id` of each event that the relay is sending. If that fails, the event stays in the outbox."""
         calls.pending.report_failure = self._report_unawaited_failure
@@ -229,7 +229,7 @@ class Sender:
         call = CURRENT_CALL.get()
         is_in_handler = call is not None
         if is_in_handler or is_of_call:
-            headers = self._add_headers(headers)
+            headers = self.add_headers(headers)
         outbox_sends = self.outbox_sends if is_in_handler else None
         if outbox_sends is not None:
             return await outbox_sends.add_record(
@@ -346,7 +346,7 @@ class Sender:
                 topic,
                 value_bytes,
                 key=key_bytes,
-                headers=self._add_headers(()),
+                headers=self.add_headers(()),
                 partition=partition,
                 timestamp_ms=self.clock.timestamp_ms(),
             )
@@ -413,7 +413,7 @@ class Sender:
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
         if headers:
             forwarded_ids.warn_of_forwarded_id(self.app, topic, headers)
-        return await self.encode_bytes(topic, value_bytes, key_bytes, self._add_headers(headers), start=start)
+        return await self.encode_bytes(topic, value_bytes, key_bytes, self.add_headers(headers), start=start)
 
     async def encode_bytes(
         self,

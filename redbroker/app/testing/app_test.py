@@ -63,6 +63,7 @@ PARK_MS = 30 * 86_400_000
 """The clock stops whenever a parked job is due. No test needs that: its app knows the limit, and wakes the job."""
 ALL_BYTES = 1 << 30
 JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times|set_times)$")
+REQUESTS_KEY = re.compile(rb"\{requests:(.+)\}:line$")
 
 
 class MemoryConnection(Connection):
@@ -98,14 +99,14 @@ class MemoryConnection(Connection):
                 self.server.command("ZINCRBY", key, duration_ms, member_id)
 
     def _on_key_added(self, key: bytes) -> None:
-        """Wake the runner of a queue if this Redis key, which has got an entry, holds its jobs or schedules.
+        """Wake the runner of a queue if this Redis key, which has got an entry, holds its jobs, requests or schedules.
 
         In a test, the runner of a queue begins only when its event in `first_jobs` is set. The keys of
         sessions are noted for `extend_sessions`.
         """
         if key.endswith(b":beats"):
             self._session_keys.add(key)
-        elif match := JOBS_KEY.search(key):
+        elif match := JOBS_KEY.search(key) or REQUESTS_KEY.search(key):
             topic = match[1]
             without_priority, _, _ = topic.rpartition(b".")  # the topic can be `<queue>.high` or `<queue>.low`
             for name in (topic, without_priority):

@@ -128,3 +128,23 @@ WAIT_FOR_RESULT = Api(
         value              bytes
     """,
 )
+
+WAIT_FOR_REQUESTS = Api(
+    key=21_078,
+    name="WaitForRequests",
+    versions="0",
+    flexible="0+",
+    resource_permissions=(Permission.READ_GROUP, Permission.READ_TOPIC),
+    delayable=True,
+    request="""
+        queue              str
+        address            str
+        max_wait_ms        i32
+    """,
+    response="""
+        throttle_time_ms   i32
+        error_code         i16
+        error_message      str  0+  ?0+ =null
+        has_any            bool
+    """,
+)

@@ -15,6 +15,8 @@ from redbroker.admin.wording import format_duration, join_names
 from redbroker.base.command_lines import format_command
 from redbroker.base.troubles import (
     EXPIRED,
+    FAILED_REQUESTS,
+    LATE_REPLIES,
     LONG_CALL,
     NEW_CLUSTER,
     OLD_TABLES,
@@ -22,6 +24,7 @@ from redbroker.base.troubles import (
     RESENT,
     RESTORED,
     RETRIES,
+    UNREADABLE_REPLIES,
     Owner,
 )
 from redbroker.base.units import format_count
@@ -44,13 +47,17 @@ HARMLESS_PREDICATES = {
     RESTORED: "has gone back with its database",
 }
 """By cause: what a correct program has, too. Each is a problem of its own, with the severity `info`."""
-LOSS_PROBLEMS: dict[str, tuple[Severity, str]] = {
+OWN_PROBLEMS: dict[str, tuple[Severity, str]] = {
     NEW_CLUSTER: ("critical", "sends nothing, because Redis has a new cluster id"),
     RESENT: ("info", "has repaired a loss of Redis"),
     OLDER_LOSS: ("warning", "cannot repair all that Redis may have lost"),
     OLD_TABLES: ("warning", "needs a migration of its database"),
+    FAILED_REQUESTS: ("warning", "has requests that fail"),
+    LATE_REPLIES: ("warning", "has requests that get no reply in time"),
+    UNREADABLE_REPLIES: ("warning", "has replies that their callers cannot read"),
 }
-"""By cause: the severity and the predicate of what concerns the repair of losses. Each is a problem of its own."""
+"""By cause: the severity and the predicate of repaired losses, and of requests. Each is a problem of its own."""
+REQUEST_CAUSES = (FAILED_REQUESTS, LATE_REPLIES, UNREADABLE_REPLIES)
 EXPLAINING_KINDS: dict[State, tuple[Kind, ...]] = {
     "stopped": ("outage", "crash_loop", "outbox", "stuck"),
     "failing": ("outage", "crash_loop", "outbox", "waiting_keys", "failing"),
@@ -80,7 +87,7 @@ def add_troubles(facts: ServiceFacts, problems: list[Problem]) -> None:
     for seen in _drop_outbox_sends(sorted(_list_current(facts), key=lambda seen: seen.since_ms)):
         owner = seen.trouble.owner
         service = "" if owner.group else seen.service
-        own_cause = seen.trouble.cause if seen.trouble.cause in (*HARMLESS_PREDICATES, *LOSS_PROBLEMS) else ""
+        own_cause = seen.trouble.cause if seen.trouble.cause in (*HARMLESS_PREDICATES, *OWN_PROBLEMS) else ""
         troubles_by_subject[owner.group, service, owner.is_outbox, seen.trouble.state, own_cause].append(seen)
     known_problems = list(problems)
     for troubles in troubles_by_subject.values():
@@ -140,7 +147,7 @@ def _explains(problem: Problem, seen: SeenTrouble) -> bool:
         return False
     if seen.trouble.cause == EXPIRED:  # the program has planned these drops, so no problem causes them
         return False
-    if seen.trouble.cause in LOSS_PROBLEMS:
+    if seen.trouble.cause in OWN_PROBLEMS:
         return False
     if not owner.group:  # the trouble is about what the service sends
         return problem["kind"] in SERVICE_KINDS and seen.service in problem["services"]
@@ -195,7 +202,9 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
             fix = OUTBOX_COMMAND
     count = sum(seen.trouble.amount for seen in troubles)
     effects = _list_reasons(troubles)
-    if state == "skipped" and count:
+    if first.trouble.cause in REQUEST_CAUSES:
+        effects.append(f"That has happened to {format_count(count, 'request')}.")
+    elif state == "skipped" and count:
         effects.append(f"It has dropped {format_count(count, 'job' if subject == 'queue' else 'message')}.")
     if owner.group:
         effects.append(f"See the log of {join_names('service', services)}.")
@@ -204,13 +213,13 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
     detail = "outbox" if owner.is_outbox else subject
     severity: Severity = "info" if is_harmless else "warning"
     predicate = HARMLESS_PREDICATES.get(cause, PREDICATES[state])
-    severity, predicate = LOSS_PROBLEMS.get(cause, (severity, predicate))
+    severity, predicate = OWN_PROBLEMS.get(cause, (severity, predicate))
     return build_problem(
         KINDS[state],
         severity,
         subject,
         name,
-        detail=cause if is_harmless or cause in LOSS_PROBLEMS else detail,
+        detail=cause if is_harmless or cause in OWN_PROBLEMS else detail,
         sentence=f"{title} {predicate}",
         effect=" ".join(effects),
         remedy=_join_advice(_list_remedies(troubles)) or "Read its log.",

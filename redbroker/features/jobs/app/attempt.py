@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
 from redbroker.features.jobs.rules.records import (
-    REQUEST_HEADER,
     build_delivery,
-    find_header,
     read_job_id,
     read_result_keep_ms,
     to_state_id,
@@ -67,8 +65,6 @@ class Attempt:
         self._is_overdue = is_overdue
         self._keep_ms = read_result_keep_ms(record)
         self._topic = record.topic
-        self._reply_address = find_header(record, REQUEST_HEADER)
-        self._owns_state = False  # it has begun, and its record is no copy with the id of another job
         self._loop = asyncio.get_running_loop()
         self._tasks = TaskSet()
         self._progress: bytes | None = None  # the last report; any thread sets it
@@ -83,7 +79,6 @@ class Attempt:
         may_run = await call_with_retries(
             lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms, self._get_delivery())
         )
-        self._owns_state = bool(may_run) and may_run != "copy"
         return bool(may_run)
 
     async def run[T](self, call: Awaitable[T], running_attempts: RunningAttempts, *, can_stop: CanStop) -> T:
@@ -163,8 +158,6 @@ class Attempt:
         Raises ResultDroppedError if a worker has not stored the result.
         """
         delivery = self._get_delivery()  # a result that was in time stays so while a failover delays the call
-        if self._reply_address and result and self._owns_state and not delivery.is_overdue:
-            self._store.send_reply(self._reply_address.decode(errors="replace"), self._state_id, result)
         if progress := self._unstored_progress:
             await call_with_retries(lambda: self._note(progress=progress))
         await call_with_retries(

@@ -10,17 +10,17 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.features.jobs.app.locked_partition import LockedJob
 from redbroker.features.jobs.app.result_waits import IN_LENT_SLOT
 from redbroker.features.jobs.app.start_rule import HOLD_S_MAX, Facts, GiveBack, Keep, Slot, decide
 
 if TYPE_CHECKING:
-    from redbroker.features.jobs.app.held_jobs import HeldJobs
+    from redbroker.features.jobs.app.held_jobs import HeldJobs, Work
     from redbroker.features.jobs.app.job_processor import JobProcessor
     from redbroker.features.jobs.app.lending.awaited_jobs import AwaitedJobs
     from redbroker.features.jobs.app.lending.lent_slots import LentSlots
     from redbroker.features.jobs.app.lending.search_pace import SearchPace
     from redbroker.features.jobs.app.limits.limiter import Limiter
-    from redbroker.features.jobs.app.locked_partition import LockedJob
     from redbroker.features.jobs.app.outages.job_outages import JobOutages
 
 RESTING_MAX = 1_000_000
@@ -70,6 +70,8 @@ class Dispatcher:
         self.refill_threshold = concurrency - 1
         """If no more jobs than this wait or run, more should be locked. The fetcher adjusts it."""
         self.has_room = has_room
+        self.offer_to_requests: Callable[[], None] = lambda: None
+        """Lets the replier claim the free slots."""
 
     # --- what the fetcher asks -----------------------------------------------------------------------------------
 
@@ -102,7 +104,7 @@ class Dispatcher:
         """Offer the free and the lent slots to the waiting jobs. Jobs whose lock was lost meanwhile are dropped."""
         waiting = self.jobs.waiting
         running = self.jobs.running
-        while waiting and len(running) < self.concurrency:
+        while waiting and len(running) + self.jobs.claimed_count < self.concurrency:
             job = waiting.popleft()
             if not job.is_locked:
                 continue
@@ -118,6 +120,7 @@ class Dispatcher:
     def offer_lent_slots(self) -> None:
         """Fill the lent slots with jobs that wait here, and let the fetcher search for more."""
         self._fill_lent_slots()
+        self.offer_to_requests()
         self.search_pace.delay_s = 0.0
         self.has_room.set()
 
@@ -133,17 +136,24 @@ class Dispatcher:
             self._keep_held(facts)
         await self._give_back_or_park(self._limiter, facts)
 
-    def note_ended(self, job: LockedJob) -> None:
-        """Free the slot of a job whose task ends, and start the next ones."""
-        jobs = self.jobs
-        lent_slots = self.lent_slots
-        jobs.running.discard(job)
-        self.ended_count += 1
-        if job in lent_slots.waits:
-            lent_slots.forget(job)
-        if jobs.waiting:
+    def note_ended(self, work: Work) -> None:
+        """Free the slot of a job or request whose task ends. Offer it first to the other of these kinds."""
+        self.jobs.running.discard(work)
+        if work in self.lent_slots.waits:
+            self.lent_slots.forget(work)
+        if isinstance(work, LockedJob):
+            self.ended_count += 1
+            self.offer_to_requests()
+            self.note_slots_changed()
+        else:
+            self.note_slots_changed()
+            self.offer_to_requests()
+
+    def note_slots_changed(self) -> None:
+        """Start waiting jobs in the free slots, and let the fetcher lock more if there is room."""
+        if self.jobs.waiting:
             self.start_waiting_jobs()
-        if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold or lent_slots.waits:
+        if self.jobs.held_count <= self.refill_threshold or self.lent_slots.waits:
             self.has_room.set()
 
     def stop(self) -> None:

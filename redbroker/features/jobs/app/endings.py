@@ -24,7 +24,6 @@ from redbroker.features.jobs.app.job_results import encode_error
 from redbroker.features.jobs.rules.expiry import EXPIRED_ERROR, EXPIRED_RESULT
 from redbroker.features.jobs.rules.records import (
     DEAD_LETTER_MEMBER,
-    is_request,
     is_unique,
     read_job_id,
     read_unique_key,
@@ -118,12 +117,6 @@ class JobEndings:
 
     async def expire(self, record: ConsumerRecord, attempt: Attempt | None, function: str) -> None:
         """Drop a job that has not started in time. If it was cancelled, only store that."""
-        if is_request(record):  # no trouble: its caller has the error
-            await self.end(record, "expired", attempt, EXPIRED_RESULT)
-            self._reporter.note_expired(function)
-            message = "Queue %s: a request for %s is dropped, because its time was over before it could start."
-            self._log.add("late request", logging.INFO, message, self._queue.name, function or "its worker")
-            return
         # From this call on, the job cannot be cancelled.
         if attempt is not None and await attempt.store_failure(EXPIRED_ERROR, retry_delay_ms=None):
             await self.end(record, "cancelled", attempt)
@@ -179,7 +172,7 @@ class JobEndings:
         error: Exception,
         retry: Retry | None = None,
     ) -> None:
-        """Store a job in the dead-letter topic after its last attempt, or log it: a request, or without that topic.
+        """Store a job in the dead-letter topic after its last attempt, or log it without that topic.
 
         For a job with `result=`, the error is stored as its result. A batch that cannot be decoded becomes one dead
         letter, with the offset of its first job.
@@ -196,16 +189,7 @@ class JobEndings:
             # otherwise a redrive would send this dead letter to that topic.
             history = parse_origin(record._replace(headers=()))
         history = history._replace(attempts=attempts - 1)  # the attempts before the one that has just failed
-        if is_request(record):
-            name = format_record_position(record.topic, record.partition, record.offset)
-            ErrorLog(log, error).error(
-                "The request %s has failed: %s%s",
-                name,
-                format_error(error),
-                format_error_location(error),
-                exc_info=self._tracebacks.share(error, name),
-            )
-        elif self._queue.dlq is not None:
+        if self._queue.dlq is not None:
             await send_to_dlq(
                 self._sender,
                 self._queue.dlq,

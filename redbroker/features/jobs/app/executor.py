@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
 from types import MethodType
 from typing import TYPE_CHECKING
@@ -14,6 +15,7 @@ from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
 from redbroker.features.jobs.app.followers import release_follower_when_awaited, release_next_set_when_awaited
 from redbroker.features.jobs.app.locked_partition import TOPIC_DELETED_CODES, LockedJob
 from redbroker.features.jobs.app.processes.template import TemplateError
+from redbroker.features.jobs.app.replying.logged_requests import reply_to_logged_request
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT
 from redbroker.features.jobs.app.start_rule import GiveBack
 from redbroker.features.jobs.rules.records import (
@@ -22,6 +24,7 @@ from redbroker.features.jobs.rules.records import (
     REQUEST_HEADER,
     UNIQUE_HEADER,
     UNTIL_START,
+    is_request,
     read_job_id,
     read_unique_key,
 )
@@ -35,10 +38,13 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.job_processor import JobProcessor
     from redbroker.features.jobs.app.limits.limiter import Limiter
     from redbroker.features.jobs.app.options import QueueOptions
+    from redbroker.features.jobs.app.replying.request_calls import RequestCalls
     from redbroker.features.jobs.app.worker import Worker
     from redbroker.features.jobs.storage.store import QueueStore
 
 log = logging.getLogger(__name__)
+
+Process = Callable[..., Awaitable[GiveBack | None]]
 
 
 class JobExecutor:
@@ -55,6 +61,7 @@ class JobExecutor:
         processor: JobProcessor,
         supervisor: Supervisor,
         limiter: Limiter | None,
+        request_calls: RequestCalls,
     ) -> None:
         self._queue_name = queue.name
         self._drain_s = worker.drain_s
@@ -64,6 +71,7 @@ class JobExecutor:
         self._supervisor = supervisor
         self._limiter = limiter
         self._jobs = jobs
+        self._reply_to_logged_request = partial(reply_to_logged_request, store, processor, request_calls)
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -77,16 +85,18 @@ class JobExecutor:
 
         An unexpected error stops the runner.
         """
-        process = self._processor.process
+        process: Process = self._processor.process
         ON_RESULT_WAIT.set(MethodType(dispatcher.lent_slots.report, job))  # a cheaper `partial`
         record = job.record
         header_names = dict(record.headers) if record.headers else ()  # cheaper than a call for each option
         permit = None
         give_back = None
         try:
-            if REQUEST_HEADER in header_names:
-                await self._processor.redis_clock.update()
-            has_expired = EXPIRES_HEADER in header_names and self._processor.has_expired(job)
+            if REQUEST_HEADER in header_names and is_request(record):
+                process = self._reply_to_logged_request
+                has_expired = False  # that depends on the clock of Redis
+            else:
+                has_expired = EXPIRES_HEADER in header_names and self._processor.has_expired(job)
             if has_expired:
                 await job.confirm_lock()  # another process may have started it in time
                 if self._limiter is not None:
@@ -167,14 +177,16 @@ class JobExecutor:
         _, late_tasks = await asyncio.wait(tasks, timeout=self._drain_s)
         if not late_tasks:
             return
+        job_count = sum(isinstance(work, LockedJob) for work in self._jobs.running)  # each request logs its own error
         for task in late_tasks:
             self._jobs.cancel_task(task)
-        log.warning(
-            "Queue %s: %d jobs still ran after drain_s (%g s). They are returned, and run again.",
-            self._queue_name,
-            len(late_tasks),
-            self._drain_s,
-        )
+        if job_count:
+            log.warning(
+                "Queue %s: %d jobs still ran after drain_s (%g s). They are returned, and run again.",
+                self._queue_name,
+                job_count,
+                self._drain_s,
+            )
         _, stuck_tasks = await asyncio.wait(late_tasks, timeout=cancel_timeout_s)
         if stuck_tasks:
             log.warning(

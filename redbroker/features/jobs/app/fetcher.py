@@ -171,7 +171,7 @@ class JobFetcher:
             capacity = dispatcher.concurrency + prefetch.size
             # Read again when half of the prefetch is used up, or without prefetch, when one slot is free.
             dispatcher.refill_threshold = capacity - max(1, prefetch.size // 2)
-            held_count = len(dispatcher.jobs.running) + len(dispatcher.jobs.waiting)
+            held_count = dispatcher.jobs.held_count
             max_jobs = dispatcher.count_wanted(capacity - held_count)
             self._has_room = held_count <= dispatcher.refill_threshold and max_jobs > 0
             if not self._has_room:

@@ -2,7 +2,6 @@
 
 import logging
 import random
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
@@ -20,20 +19,9 @@ INTERVAL_S_MIN = 60.0
 
 
 class FinishedJobs:
-    """Deletes the finished jobs of one queue, `keep_ms` after they were sent, and its requests much sooner.
+    """Deletes the finished jobs of one queue, `keep_ms` after they were sent."""
 
-    `has_requests` returns whether this process has got a request.
-    """
-
-    def __init__(
-        self,
-        store: QueueStore,
-        clock: Clock,
-        membership: ShareMembership,
-        keep_ms: int,
-        has_requests: Callable[[], bool],
-    ) -> None:
-        self._has_requests = has_requests
+    def __init__(self, store: QueueStore, clock: Clock, membership: ShareMembership, keep_ms: int) -> None:
         self._store = store
         self._clock = clock
         self._membership = membership
@@ -44,17 +32,13 @@ class FinishedJobs:
         """Delete old finished jobs in all partitions regularly, until cancelled.
 
         The interval is a tenth of `keep_ms`, so that each round deletes few jobs, but at least `INTERVAL_S_MIN`. The
-        first delay is random, so that processes that start together do not all delete at once. With requests,
-        the interval is `INTERVAL_S_MIN`.
+        first delay is random, so that processes that start together do not all delete at once.
         """
         interval_s = random.uniform(0, INTERVAL_S_MIN)
 
         async def wait() -> None:
             nonlocal interval_s
-            end_s = self._clock.now_s() + interval_s
-            await self._clock.sleep_at_least(min(interval_s, INTERVAL_S_MIN))
-            while not self._has_requests() and (left_s := end_s - self._clock.now_s()) > 0.001:
-                await self._clock.sleep_at_least(min(left_s, INTERVAL_S_MIN))
+            await self._clock.sleep_at_least(interval_s)
             interval_s = max(INTERVAL_S_MIN, self._keep_ms / 10_000)  # a tenth, in seconds
 
         await repeat_after(f"Queue {self._membership.group}: the deletion of finished jobs", self._delete, wait)

@@ -1,4 +1,4 @@
-"""The jobs that this process has locked, and has not finished yet."""
+"""The jobs and requests that this process has taken, and has not finished yet."""
 
 import asyncio
 from collections import deque
@@ -7,16 +7,39 @@ from typing import TYPE_CHECKING
 from redbroker.base.background import TaskSet
 
 if TYPE_CHECKING:
+    from redbroker.client.types import ConsumerRecord
     from redbroker.features.jobs.app.locked_partition import LockedJob
 
 
+class Work:
+    """A job or a request: what needs a slot. `task` runs it, since `since_s` by the event loop."""
+
+    __slots__ = ("record", "since_s", "task")
+
+    record: ConsumerRecord
+    since_s: float
+    task: asyncio.Task[None] | None
+
+    async def confirm_lock(self) -> None:
+        """Make sure that no other process has it by now. Only a job has a lock that can end."""
+
+
 class HeldJobs:
-    """The jobs of one queue that wait or run in this process."""
+    """The jobs of one queue that wait or run in this process, and the requests that run."""
 
     def __init__(self) -> None:
         self.waiting: deque[LockedJob] = deque()
-        self.running: set[LockedJob] = set()
+        self.running: set[Work] = set()
+        self.request_count = 0
+        """How many of `running` are requests."""
+        self.claimed_count = 0
+        """How many free slots are kept for requests that are being taken."""
         self._cancelled_tasks = TaskSet()
+
+    @property
+    def held_count(self) -> int:
+        """How many slots have work, or will get it. One of the requests is left out, so that a job can follow it."""
+        return len(self.running) + len(self.waiting) - min(1, self.request_count)
 
     def has_any(self) -> bool:
         """Return whether a job waits or runs."""

@@ -4,7 +4,6 @@
     raises  ──► attempts left: released, and locked again after the backoff of `Retry`
              └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
     raises because of an outage ──► returned, and run again later in the same attempt: see `outages/`
-    raises in a request ──► its caller gets the answer or the error ──► accepted
     is cancelled, has expired, or its inbox knows it ──► accepted
     calls what this process does not know ──► returned, for a process with another version of the app
 
@@ -35,8 +34,6 @@ from redbroker.base.folded_log import RateLimitedLog, Reminders
 from redbroker.base.troubles import Line, TroubleKey
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
-from redbroker.features.jobs.app.answers import encode_answer
-from redbroker.features.jobs.app.asking.redis_clock import RedisClock
 from redbroker.features.jobs.app.attempt import Attempt, CanStop, RunningAttempts
 from redbroker.features.jobs.app.committed_jobs import CommittedJobs
 from redbroker.features.jobs.app.endings import JobEndings
@@ -57,11 +54,9 @@ from redbroker.features.jobs.rules.expiry import EXPIRED_RESULT, read_expiry_ms
 from redbroker.features.jobs.rules.option_levels import ResolvedOptions, read_time_limits
 from redbroker.features.jobs.rules.records import (
     EXPIRES_HEADER,
-    REQUEST_HEADER,
     RESULT_HEADER,
     SET_HEADER,
     TIME_LIMITS_HEADER,
-    is_request,
     parse_function_name,
     read_job_id,
     to_state_id,
@@ -92,7 +87,6 @@ UNKNOWN_DELAY_MS_MAX = 60_000
 """After this delay, such a job is offered again. Each returned job adds a millisecond, so that very many of them leave
 time for the other jobs."""
 UNKNOWN_REASONS_MAX = 100
-INTERRUPTED = "Its process has stopped or lost its lock while it ran, so it may have succeeded. It does not run again."
 UNKNOWN_FUNCTION = "(unknown)"
 """The name under which expired jobs are counted if this process lacks their function."""
 
@@ -200,7 +194,7 @@ class JobProcessor:
             chain,
             sender,
             find_function=self.find_function,
-            decode=lambda record: self._decode(record)[1],
+            decode=lambda record: self.decode(record)[1],
             sets=self.sets,
         )
         self.endings = JobEndings(
@@ -218,8 +212,6 @@ class JobProcessor:
         self._last_unknown_job_ms = 0
         self.running_attempts = RunningAttempts()
         """The attempts at jobs with `result=` that run now."""
-        self.redis_clock = RedisClock(sender, queue.name)
-        """Update it before `has_expired` for a request."""
 
     @property
     def unknown_job_count(self) -> int:
@@ -247,11 +239,9 @@ class JobProcessor:
         return None if callee is None else callee.name
 
     def has_expired(self, job: LockedJob) -> bool:
-        """Return whether a job has had no attempt or is a request, and its time to start is over."""
+        """Return whether a job has had no attempt, and its time to start is over."""
         record = job.record
         expiry_ms = read_expiry_ms(record.headers, record.timestamp_ms)
-        if is_request(record):
-            return self.redis_clock.now_ms() > expiry_ms
         return expiry_ms != math.inf and job.attempt == 1 and self._sender.clock.now_ms() > expiry_ms
 
     async def expire(self, job: LockedJob, attempt: Attempt | None = None) -> None:
@@ -260,9 +250,8 @@ class JobProcessor:
         Raises KafkaError.
         """
         await job.confirm_lock()  # another process may have started it in time
-        has_no_state = is_request(job.record) and job.attempt == 1  # and its caller is gone, so it needs none
-        if attempt is None and wants_result(job.record) and not has_no_state:
-            attempt = self._create_attempt(job)
+        if attempt is None and wants_result(job.record):
+            attempt = self.create_attempt(job)
         function = self.find_function(job.record)
         await self.endings.expire(job.record, attempt, UNKNOWN_FUNCTION if function is None else function)
         job.finish()
@@ -283,12 +272,9 @@ class JobProcessor:
         header_names = dict(record.headers) if record.headers else ()
         attempt = None  # only a job with `result=` stores the state of its attempts
         if RESULT_HEADER in header_names:
-            attempt = self._create_attempt(job)
-        has_caller = REQUEST_HEADER in header_names and is_request(record)
-        if has_caller and job.attempt > 1 and await self._end_if_begun(job, attempt):
-            return None
+            attempt = self.create_attempt(job)
         try:
-            callee, value = self._decode(record)
+            callee, value = self.decode(record)
         except Exception as error:
             error.__traceback__ = None  # it contains none of the user's code
             return await self._handle_undecodable(job, attempt, error)
@@ -315,7 +301,7 @@ class JobProcessor:
             self._warn_if_cancel_expired(record)
         if job.is_overdue():
             await job.confirm_lock()
-        if EXPIRES_HEADER in header_names and self.has_expired(job):  # the requests so far may have waited for Redis
+        if EXPIRES_HEADER in header_names and self.has_expired(job):  # the calls so far may have waited for Redis
             await self.expire(job, attempt)
             return None
         context = None
@@ -332,10 +318,8 @@ class JobProcessor:
             return GiveBack()
         call = self._outages.watch.begin_call(callee.name)
         earlier_skip_count = self._counts.inbox_skipped
-        answer = None
-        result = None
         try:
-            if attempt is None or has_caller:  # a request that has begun is not stopped if its caller gives up
+            if attempt is None:
                 result = await handler.run(value, context)
             else:
                 result = await attempt.run(handler.run(value, context), self.running_attempts, can_stop=callee.can_stop)
@@ -348,12 +332,10 @@ class JobProcessor:
         except TemplateError:
             raise  # it is no failure of the job
         except Exception as error:
-            answer = encode_answer(error, callee.answers) if has_caller else None
-            if answer is None:
-                if callee.signature is not None:
-                    callee.signature.add_advice(error)
-                record_error(span, error)
-                return await self._handle_error(job, attempt, callee, call, error, self._now_s() - began_s)
+            if callee.signature is not None:
+                callee.signature.add_advice(error)
+            record_error(span, error)
+            return await self._handle_error(job, attempt, callee, call, error, self._now_s() - began_s)
         if result is not SKIPPED:
             callee.stats.add(self._now_s() - began_s)
             self._failures.success_counts[self._shown_names[callee.name]] += 1
@@ -366,7 +348,7 @@ class JobProcessor:
         if result is SKIPPED:
             await self.endings.end_committed(record, attempt)
         elif attempt is not None:
-            encoded_result = answer or callee.encode_result(result)
+            encoded_result = callee.encode_result(result)
             if unstored_reason := find_unstored_reason(encoded_result):
                 self._warn_of_unstored_result(callee, record, unstored_reason)
             await self.endings.end(record, "succeeded", attempt, encoded_result)
@@ -379,25 +361,12 @@ class JobProcessor:
         self, job: LockedJob, attempt: Attempt | None, callee: Callee, call: Call, error: Exception, duration_s: float
     ) -> GiveBack | None:
         """Handle the error of a function. Return how its job waits for the end of an outage, or None if it does not."""
-        if is_request(job.record):  # its caller must not wait
-            self._outages.note_answer(job, callee.name)
-        elif give_back := await self._excuse_for_outage(job, attempt, callee, call, error):
+        if give_back := await self._excuse_for_outage(job, attempt, callee, call, error):
             self._chain.note_failure(job.record, error)
             return give_back
         callee.stats.add(duration_s, failed=True)
         await self._handle_failure(job, attempt, callee.retry, error, duration_s)
         return None
-
-    async def _end_if_begun(self, job: LockedJob, attempt: Attempt | None) -> bool:
-        """Finish a request that an earlier delivery has begun, so that it does not run twice. Return whether it had."""
-        state = await call_with_retries(functools.partial(self._store.read, to_state_id(read_job_id(job.record))))
-        if state is None:
-            return False
-        if state.value is None:
-            await self._handle_failure(job, attempt, self._queue.retry, RuntimeError(INTERRUPTED))
-        else:
-            job.finish()
-        return True
 
     def note_unstored_letter(self, line: Line, error: Exception) -> None:
         """Log and list that a dead letter cannot be stored. Its job returns when its lock has ended."""
@@ -441,7 +410,7 @@ class JobProcessor:
         record = job.record
         if job.attempt > 1 or read_expiry_ms(record.headers, record.timestamp_ms) == math.inf:
             return
-        keeps_only_attempt = retry.attempts == 1 and not self.has_expired(job) and not is_request(record)
+        keeps_only_attempt = retry.attempts == 1 and not self.has_expired(job)
         if not keeps_only_attempt:
             job.finish("release")
 
@@ -461,7 +430,7 @@ class JobProcessor:
         # Without a probe, only the next job of its key may be able to show that this one is at fault.
         return GiveBack(delay_ms, ends_turn=not self._outages.is_away(callee.name))
 
-    def _create_attempt(self, job: LockedJob) -> Attempt:
+    def create_attempt(self, job: LockedJob) -> Attempt:
         """Return the object that stores the state of a job with `result=`, for as long as this process has its lock."""
         return Attempt(
             self._store,
@@ -506,7 +475,7 @@ class JobProcessor:
             loop = asyncio.get_running_loop()
             handler.soft_limit = functools.partial(limit_test_thread, seconds, self._sender.clock, loop)
 
-    def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
+    def decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
         """Return the function of a job, and its value or its arguments.
 
         Raises UnknownCall if this process lacks the function or the arguments do not fit. Other errors mean that the
@@ -535,7 +504,6 @@ class JobProcessor:
         """
         if (
             isinstance(error, UnknownCall)
-            and not is_request(job.record)  # its caller must not wait
             and not self._store.has_only_kafka_apis
             and self._may_be_known_soon(job, str(error))
         ):
@@ -621,8 +589,7 @@ class JobProcessor:
         attempt_number = job.attempt
         record = job.record
         function = self._shown_names.get(self.find_function(record) or ONLY, UNKNOWN_FUNCTION)
-        has_caller = is_request(record)
-        delay_ms = None if has_caller else choose_retry_delay_ms(retry, attempt_number, error)
+        delay_ms = choose_retry_delay_ms(retry, attempt_number, error)
         if delay_ms is None and isinstance(error, TryAgain):
             error._note_last_attempt()
         # Operators see the error while the job waits for a retry. Without a retry, its earlier error is deleted.
@@ -632,7 +599,7 @@ class JobProcessor:
             self._failures.forget(function, job.name)
             job.finish()
             return
-        if attempt is not None and not has_caller:  # the error of a request counts even if its caller has given up
+        if attempt is not None:
             is_cancelled = await attempt.store_failure(format_error(error), delay_ms)
             if is_cancelled:
                 log.info("%s was cancelled while it ran.", job.name)

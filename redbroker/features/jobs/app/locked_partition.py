@@ -19,6 +19,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.engine.shares.shares import Acknowledgement
+from redbroker.features.jobs.app.held_jobs import Work
 
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
@@ -53,7 +54,7 @@ RENEWED = Outcome("renew")
 SOFTENED = Outcome("soften")
 
 
-class LockedJob:
+class LockedJob(Work):
     """A job that this process has locked in the share group. It first waits in memory, and then runs.
 
     `task` is the task that runs the job, or None if none does. `since_s` is the time of the event loop at which the
@@ -62,16 +63,7 @@ class LockedJob:
     expired, for example because its process died. `may_be_too_firm` holds until `FirmLocks` has checked a firm lock.
     """
 
-    __slots__ = (
-        "attempt",
-        "follows_expired_lock",
-        "may_be_too_firm",
-        "partition",
-        "record",
-        "renewed_s",
-        "since_s",
-        "task",
-    )
+    __slots__ = ("attempt", "follows_expired_lock", "may_be_too_firm", "partition", "renewed_s")
 
     def __init__(
         self, partition: LockedPartition, record: ConsumerRecord, attempt: int, since_s: float, renewed_s: float
@@ -83,7 +75,7 @@ class LockedJob:
         self.renewed_s = renewed_s
         self.follows_expired_lock = False
         self.may_be_too_firm = False
-        self.task: asyncio.Task[None] | None = None
+        self.task = None
 
     @property
     def name(self) -> str:

@@ -34,6 +34,7 @@ from redbroker.features.jobs.app.checked_options import (
     CheckedOptions,
     build_time_headers,
     check_job_options,
+    check_user_headers,
     check_waiting_job,
     join_headers,
 )
@@ -87,13 +88,14 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
     from redbroker.features.jobs.app import job_uses, repeated_jobs
-    from redbroker.features.jobs.app.asking.caller import Caller, Request
+    from redbroker.features.jobs.app.asking import caller as asking
     from redbroker.features.jobs.app.function import JobFunction
     from redbroker.features.jobs.app.job import Job
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.sets.new_jobs import NewSetJob
     from redbroker.features.jobs.app.worker_types import WorkerDecorator
 else:
+    asking = LateModule("redbroker.features.jobs.app.asking.caller")
     job_uses = LateModule("redbroker.features.jobs.app.job_uses")
     repeated_jobs = LateModule("redbroker.features.jobs.app.repeated_jobs")
 
@@ -551,17 +553,15 @@ class Queue[V = bytes]:
         anything else, `RequestTimeout` after `timeout`, and `DeliveryError` if Redis rejects the request. Raises
         RuntimeError in a handler or job with `exactly_once` or `inbox`, and ValueError if the brokers are Apache Kafka.
 
-        A request is a job that gets one attempt and no dead letter, whatever `retry` and `dlq` say. It does not start
-        after `timeout`, or after this call was cancelled. But one that has started runs to its end.
+        A request gets one attempt and no dead letter, whatever `retry` and `dlq` say. It does not start after
+        `timeout`, or after this call was cancelled. But one that has started runs to its end.
         """
         request = self._build_request(value, reply=reply, timeout=timeout, key=key, headers=headers, priority=priority)
         return await self._caller.ask(request)
 
     @functools.cached_property
-    def _caller(self) -> Caller:
-        with IMPORT_LOCK:
-            from redbroker.features.jobs.app.asking.caller import Caller
-        return Caller(self.sender, self.name, self._append_job)
+    def _caller(self) -> asking.Caller:
+        return asking.Caller(self.sender, self.name)
 
     def _build_request(
         self,
@@ -572,22 +572,22 @@ class Queue[V = bytes]:
         key: str | bytes | None = None,
         headers: Any = (),
         priority: Priority = "normal",
-    ) -> Request:
+    ) -> asking.Request:
         """Check the arguments of `request`, and start its time. Raises ValueError if one is wrong."""
         if not isinstance(reply, Hashable):  # it would fail only after the request has run
             raise TypeError(f"reply = {reply!r} is no type. Fix: reply={type(reply).__name__}.")
         key = key.encode() if isinstance(key, str) else key
         if key is None and self._uses_keys:
             key = self._build_key(value)
-        options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         function = self._find_function_name(value)
         self._note_reply_type(function, reply)
         target = self._functions_worker.targets.get(function)
-        with IMPORT_LOCK:
-            from redbroker.features.jobs.app.asking.caller import Request
-        return Request(
+        return asking.Request(
+            topic=self.options.get_priority_topic(priority),
+            priority=priority,
             value=value,
-            options=options,
+            key=key,
+            headers=check_user_headers(headers) if headers else (),
             reply_type=self.result_type(function) if reply is None else reply,
             answers=self.options.answers if target is None else target.answers,
             timeout_ms=to_ms("timeout", timeout, min_ms=1),

@@ -19,12 +19,13 @@ import orjson
 from redbroker.app.calls.chain import DURATION_BOUNDS_S
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat, repeat_after
+from redbroker.features.jobs.app.locked_partition import LockedJob
 from redbroker.features.jobs.storage.activity import HOUR_MS, PERIOD_MS, Period, build_record_key
 from redbroker.features.jobs.storage.limits import NO_LIMIT, Limit
 
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
-    from redbroker.features.jobs.app.locked_partition import LockedJob
+    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.storage.store import QueueStore
 
 log = logging.getLogger(__name__)
@@ -90,7 +91,7 @@ class Reporter:
         queue: str,
         member_id: str,
         functions: Iterable[str],
-        running: Collection[LockedJob],
+        running: Collection[Work],
         is_busy: Callable[[], bool],
     ) -> None:
         self._store = store
@@ -130,10 +131,10 @@ class Reporter:
         if len(self._errors) < ERRORS_MAX:
             self._errors[build_job_key(job)] = error[:ERROR_CHARACTERS].encode(errors="replace")
 
-    def note_expired(self, function: str) -> None:
-        """Count a job that has expired, for the next report."""
+    def note_expired(self, function: str, count: int = 1) -> None:
+        """Count jobs or requests that have expired, for the next report."""
         now_ms = self._clock.now_ms()
-        self._expired_counts[function, now_ms - now_ms % PERIOD_MS] += 1
+        self._expired_counts[function, now_ms - now_ms % PERIOD_MS] += count
 
     async def run(self) -> None:
         """Report regularly while the process has jobs or a report has failed, until cancelled."""
@@ -170,7 +171,8 @@ class Reporter:
     async def _store_running(self) -> None:
         """Store the oldest running jobs with their durations, if they have changed or the last report is old."""
         now_s = asyncio.get_running_loop().time()
-        oldest_jobs = heapq.nsmallest(RUNNING_MAX, self._running, key=lambda job: job.since_s)
+        jobs = [work for work in self._running if isinstance(work, LockedJob)]
+        oldest_jobs = heapq.nsmallest(RUNNING_MAX, jobs, key=lambda job: job.since_s)
         current_jobs = {(build_job_key(job), job.since_s) for job in oldest_jobs}
         needs_refresh = bool(current_jobs) and now_s - self._reported_s > REFRESH_INTERVAL_S
         if current_jobs == self._reported_jobs and not needs_refresh:

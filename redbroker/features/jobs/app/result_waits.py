@@ -6,7 +6,7 @@ from typing import Literal
 
 WaitEvent = Literal["began", "answered", "gave_up", "polled"]
 OnResultWait = Callable[[WaitEvent, str, str], None]
-"""It gets the event, and the queue and the id of the awaited job. Any event loop can call it."""
+"""It gets the event, the queue, and the id of the awaited job or ticket of a request. Any event loop can call it."""
 
 ON_RESULT_WAIT = ContextVar[OnResultWait | None]("redbroker_on_result_wait", default=None)
 IN_LENT_SLOT = ContextVar("redbroker_in_lent_slot", default=False)
@@ -20,7 +20,7 @@ def report_poll(queue: str, job_id: str) -> None:
         report("polled", queue, job_id)
 
 
-async def report_result_wait(queue: str, job_id: str, wait: Awaitable[bytes | None]) -> bytes | None:
+async def report_result_wait[R](queue: str, job_id: str, wait: Awaitable[R | None]) -> R | None:
     """Await `wait`, which returns the result of a job or None. Within a job, report its beginning and its end."""
     report = ON_RESULT_WAIT.get()
     if report is None:

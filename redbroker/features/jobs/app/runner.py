@@ -4,7 +4,7 @@
         ▲                                                                                       │
         └───────────────────────────────── room for more jobs ◄─────────────────────────────────┘
 
-Meanwhile, `JobLocks` renews the locks of the waiting and running jobs.
+Meanwhile, `JobLocks` renews the locks of the waiting and running jobs, and `Replier` runs requests in the same slots.
 """
 
 import asyncio
@@ -27,6 +27,7 @@ from redbroker.base.troubles import Owner
 from redbroker.engine.interface import require_redis
 from redbroker.engine.reports.outage_reports import ReportedOutage
 from redbroker.engine.reports.service_reports import Flow
+from redbroker.features.jobs.app.asking.redis_clock import RedisClock
 from redbroker.features.jobs.app.dead_jobs import DeadJobs
 from redbroker.features.jobs.app.dispatcher import Dispatcher
 from redbroker.features.jobs.app.executor import JobExecutor
@@ -48,6 +49,8 @@ from redbroker.features.jobs.app.locks import FirmLocks, JobLocks
 from redbroker.features.jobs.app.membership import ShareMembership
 from redbroker.features.jobs.app.outages.job_outages import JobOutages
 from redbroker.features.jobs.app.records import BatchDecoder, JobLog
+from redbroker.features.jobs.app.replying.replier import Replier
+from redbroker.features.jobs.app.replying.request_calls import RequestCalls
 from redbroker.features.jobs.app.reporter import LimitReporter, Reporter
 from redbroker.features.jobs.app.scheduler import Scheduler
 from redbroker.features.jobs.app.stores import get_queue_store
@@ -126,6 +129,7 @@ class QueueRunner(Runner):
         self._set_up_limits(job_log)
         self._set_up_lending(sender, demands)
         self._set_up_dispatcher()
+        self._set_up_replier()
         self._set_up_locks()
         self._set_up_fetcher(decoder, job_log)
         self._set_up_upkeep()
@@ -207,6 +211,15 @@ class QueueRunner(Runner):
             processes=processes,
             reporter=self.reporter,
             outages=self._job_outages,
+            failures=self.failed_work,
+            shown_names=self._shown_names,
+        )
+        self._request_calls = RequestCalls(
+            self.queue.name,
+            self._processor,
+            RedisClock(self._clock),
+            chain=self._chain,
+            reporter=self.reporter,
             failures=self.failed_work,
             shown_names=self._shown_names,
         )
@@ -308,6 +321,7 @@ class QueueRunner(Runner):
             processor=self._processor,
             supervisor=self._supervisor,
             limiter=self._limiter,
+            request_calls=self._request_calls,
         )
         self._dispatcher: Dispatcher = Dispatcher(
             self._jobs,
@@ -322,6 +336,21 @@ class QueueRunner(Runner):
             limiter=self._limiter,
             outages=self._job_outages,
         )
+
+    def _set_up_replier(self) -> None:
+        """Create the part that takes and runs requests."""
+        self._replier = Replier(
+            self.queue,
+            self._store,
+            self._dispatcher,
+            self._request_calls,
+            chain=self._chain,
+            limiter=self._limiter,
+            reporter=self.reporter,
+            supervisor=self._supervisor,
+            troubles=self.failed_work.troubles,
+        )
+        self._dispatcher.offer_to_requests = self._replier.claim_slots
 
     def _set_up_locks(self) -> None:
         """Create the parts that renew the locks of jobs, and acknowledge the finished ones."""
@@ -365,13 +394,7 @@ class QueueRunner(Runner):
             for name in self.queue.topics:
                 self._schedulers.append(Scheduler(store, self._clock, functools.partial(self._find_topic, name)))
         self._sets = None if store.has_only_kafka_apis or ONLY in self._worker.targets else self._processor.sets
-        self._finished_jobs = FinishedJobs(
-            store,
-            self._clock,
-            self._membership,
-            self.queue.keep_ms,
-            has_requests=lambda: self._processor.redis_clock.was_read,
-        )
+        self._finished_jobs = FinishedJobs(store, self._clock, self._membership, self.queue.keep_ms)
 
     # --- running -------------------------------------------------------------------------------------------------
 
@@ -408,7 +431,7 @@ class QueueRunner(Runner):
             "queue": self.queue.name,
             "state": "running" if self._membership.has_joined or self.first_job else "joining",
             "partitions": len(self._membership.partitions),
-            "waiting": len(jobs.waiting) + resting_count + reader.unread,
+            "waiting": len(jobs.waiting) + resting_count + reader.unread + self._replier.waiting_count,
             "oldest_waiting_s": oldest_waiting_s,
             "running": len(jobs.running),
             "awaiting_results": self._lent_slots.lender_count,
@@ -478,11 +501,17 @@ class QueueRunner(Runner):
             background_work.append(self._removed_limits.run())
         if self._limit_reporter is not None:
             background_work.append(self._limit_reporter.run())
+        self._taking_tasks = [self._fetch_task]
+        if not self._store.has_only_kafka_apis:  # Apache Kafka has no requests
+            self._taking_tasks.append(start(self._replier.run()))
+            background_work += [self._replier.watch(), self._replier.poll()]
+        reply_task = start(self._replier.replies.run())
         self._background_tasks = [start(work, stops=False) for work in background_work]
         report_task = start(self.reporter.run())
         presence_task = start(self._membership.presence.run())
         limit_tasks = [] if self._limiter is None else [start(self._limiter.run())]
-        return [self._fetch_task, renew_task, report_task, presence_task, *limit_tasks, *self._background_tasks]
+        lasting_tasks = [renew_task, reply_task, report_task, presence_task, *limit_tasks]
+        return [*self._taking_tasks, *lasting_tasks, *self._background_tasks]
 
     def _confirm_work(self) -> None:
         """Renew the session and all locks now, because other processes may have taken this one for dead."""
@@ -505,7 +534,8 @@ class QueueRunner(Runner):
     # --- for tests without a server ------------------------------------------------------------------------------
 
     async def pause(self, is_paused: bool) -> None:
-        """Stop locking new jobs if `is_paused` is true, and otherwise resume it."""
+        """Stop taking new jobs and requests if `is_paused` is true, and otherwise resume it."""
+        self._replier.set_paused(is_paused)
         await self._fetcher.set_paused(is_paused)
 
     async def find_next_due_ms(self) -> int | None:
@@ -551,6 +581,8 @@ class QueueRunner(Runner):
         """Return whether no more jobs can start now, because `concurrency` is reached or none is due."""
         if self._limiter is not None and self._limiter.has_requests:
             return False
+        if self._membership.has_joined and not self._replier.is_idle:
+            return False
         if len(self._jobs.running) >= self._dispatcher.concurrency:
             return True
         if self._job_outages.is_probing:
@@ -585,9 +617,11 @@ class QueueRunner(Runner):
         # End both of the fetcher's waits, so that it sees `is_stopping`.
         self._has_room.set()
         self._fetcher.wake()
+        self._replier.stop()
         # The fetcher may be locking jobs right now. Let it finish, so that `_finish_jobs` can put these jobs back.
-        await asyncio.wait({self._fetch_task, *self._background_tasks}, timeout=LAST_CALLS_S)
-        await cancel_and_wait(self._fetch_task)
+        # Requests that are being taken still run.
+        await asyncio.wait({*self._taking_tasks, *self._background_tasks}, timeout=LAST_CALLS_S)
+        await cancel_and_wait(*self._taking_tasks)
         await self._finish_jobs()
         await self._supervisor.stop()
         await self._job_outages.watch.close()
@@ -608,7 +642,7 @@ class QueueRunner(Runner):
         await self._executor.drain_running_jobs(cancel_timeout_s=LAST_CALLS_S)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LAST_CALLS_S):
-                await self._locks.flush()
+                await asyncio.gather(self._locks.flush(), self._replier.flush())
                 if self._limiter is not None:
                     await self._limiter.exchange()  # gives the permits back
                 await self.reporter.report()

@@ -12,6 +12,7 @@ from redbroker.base.folded_log import RateLimitedLog
 from redbroker.client.remote.brokers import GROUP_KEY_TYPE
 from redbroker.client.remote.remedies import BRIEF_WAIT_S, repeat
 from redbroker.engine.shares.delayed import ID_CHARACTERS
+from redbroker.features.jobs.apis import WAIT_FOR_REQUESTS
 from redbroker.features.jobs.remote.plain_reader import PlainReader, load_group_offsets
 from redbroker.features.jobs.remote.reader import WorkerReader
 from redbroker.features.jobs.remote.result_waits import Waited
@@ -23,7 +24,6 @@ from redbroker.features.jobs.storage.results import (
     COPY_WARNING,
     LAST_CALL_S,
     MayRun,
-    no_substitute,
 )
 from redbroker.features.jobs.storage.store import Calls, OnDead, Reader, Wait
 from redbroker.security.permissions import Permission
@@ -37,11 +37,12 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.remote.calls import QueueCalls
     from redbroker.features.jobs.remote.result_waits import ResultWaits
     from redbroker.features.jobs.rules.records import JobDelivery
-    from redbroker.features.jobs.storage.replies import WaitForReply
 
 GROUP_RESOURCE = 32
 POLL_INTERVALS_S = (0.001, 0.005, 0.02, 0.1, 0.5, 1.0)
 SCHEDULES_POLL_S = 2.0
+REQUESTS_WAIT_S = 5.0
+REQUESTS_BACKOFF_S = 0.1
 RESULTS_WITHOUT_WORKER = {"begin_unique": True, "begin": True, "note": False, "end": None, "report": None}
 """What these calls return if the brokers have only Kafka's APIs. As with Kafka's clients, a member then runs each job
 that it gets, and stores nothing about it."""
@@ -141,6 +142,10 @@ class RemoteStore:
     take_final_turn = forward_to_worker(Calls.take_final_turn)
     end_member = forward_to_worker(Calls.end_member)
     take_due_sets = forward_to_worker(Calls.take_due_sets)
+    send_requests = forward_to_worker(Calls.send_requests)
+    take_requests = forward_to_worker(Calls.take_requests)
+    send_replies = forward_to_worker(Calls.send_replies)
+    read_replies = forward_to_worker(Calls.read_replies)
     _cancel_unique = forward_to_worker(Calls.cancel_unique)
     _begin = forward_to_worker(Calls.begin)
 
@@ -215,16 +220,30 @@ class RemoteStore:
         """Return a function that sleeps until the schedules are polled again."""
         return partial(asyncio.sleep, SCHEDULES_POLL_S)
 
-    async def find_reply_address(self) -> str:
-        """Return no address, because this process has no channel in Redis."""
-        return ""
-
-    def send_reply(self, address: str, job_id: str, result: bytes) -> None:
-        """Do nothing: the caller finds the stored result."""
-
-    def expecting_result(self, job_id: str, address: str) -> contextlib.AbstractContextManager[WaitForReply]:
-        """Yield a function that waits for the result of a job. Through a worker, there is nothing to prepare."""
-        return contextlib.nullcontext(lambda timeout_s: self.wait_for_result(job_id, timeout_s, no_substitute))
+    async def watch_requests(self, address: str, on_message: Callable[[bytes], None], is_due: asyncio.Event) -> None:
+        """Let a worker wait for requests or replies whenever that `is_due`, on a connection of its own."""
+        connection_name = f"requests {self.queue} {address}"
+        try:
+            while True:
+                await is_due.wait()
+                try:
+                    response = await self.calls.send_request(
+                        WAIT_FOR_REQUESTS,
+                        connection_name=connection_name,
+                        wait_s=REQUESTS_WAIT_S,
+                        queue=self.queue,
+                        address=address,
+                        max_wait_ms=round(REQUESTS_WAIT_S * 1000),
+                    )
+                except KafkaError as error:  # if it lasts, the next read gets it, too
+                    await asyncio.sleep(REQUESTS_BACKOFF_S if error.retriable else REQUESTS_WAIT_S)
+                    on_message(b"")
+                    continue
+                if response.has_any:
+                    is_due.clear()
+                    on_message(b"" if address else b"new")
+        finally:
+            self._brokers.close_named_connections(connection_name)
 
     async def wait_for_result(
         self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]

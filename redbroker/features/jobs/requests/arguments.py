@@ -1,13 +1,16 @@
 """The limits for the arguments of `Calls` that their annotations cannot state."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from time import time
 from typing import TYPE_CHECKING, Annotated, Any
 
 import orjson
 from pydantic import Field, TypeAdapter
 
+from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
+from redbroker.features.jobs.rules.tickets import ADDRESS, DEADLINE_MS
 from redbroker.features.jobs.storage.option_rules import SCHEDULES_MAX, find_worker_error
 from redbroker.features.jobs.storage.parts import JobParts
 from redbroker.features.jobs.storage.store import (
@@ -41,6 +44,10 @@ VALUES_MAX_BY_CALL = {
     "wake": 250,
     "add_members": 750,
     "mark_sent": 150,
+    "send_requests": 450,
+    "take_requests": 1_350,
+    "send_replies": 250,
+    "read_replies": 150,
 }
 """The calls whose JSON arguments may contain more than `VALUES_MAX` values."""
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288, "limits": 65_536, "expired": 524_288}
@@ -123,6 +130,20 @@ def rebuild_job_batches(
         rebuilt_jobs.append((id, due_ms, delay_ms, unique, len(rebuilt_batch)))
         batches.append(rebuilt_batch)
     return rebuilt_jobs, b"".join(batches)
+
+
+def check_requests(topics: Sequence[Topic], address: str, bodies: Mapping[str, bytes]) -> None:
+    """Raise an error unless these are requests of the caller with this `address`, and the queue accepts them."""
+    bytes_max = max(topic.max_message_bytes for topic in topics)
+    for ticket, body in bodies.items():
+        if ticket[ADDRESS] != address or not body:
+            raise ValueError("A request has a body, and the address of its caller.")
+        if int(ticket[DEADLINE_MS]) > time() * 1000 + 2 * JOB_WAIT_MS_MAX:
+            raise ValueError("The time limit of a request is too long.")
+        if len(body) > bytes_max:
+            raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"A request can have at most {bytes_max:,} bytes.")
+        if error := find_worker_error(count_headers(body)):
+            raise error
 
 
 def check_report(part: str, report_json: bytes) -> None:

@@ -45,6 +45,8 @@ LIMITED_CALLS = (
     "read_set",
     "cancel_set",
     "take_due_sets",
+    "take_requests",
+    "read_replies",
 )
 LIMITED_AT_ONCE = 8
 """So many of the `LIMITED_CALLS` of one request run at the same time."""

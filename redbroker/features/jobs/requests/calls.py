@@ -1,6 +1,6 @@
 """Runs one of `Calls` for a client, after a check of its permissions, its arguments and its quota."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from time import time
 from typing import TYPE_CHECKING, Any, cast
 
@@ -15,6 +15,7 @@ from redbroker.engine.metadata.configs import list_priority_topics
 from redbroker.engine.metadata.topic import Topic
 from redbroker.features.jobs.requests.arguments import (
     check_report,
+    check_requests,
     check_schedule,
     check_value_count,
     rebuild_job_batch,
@@ -73,6 +74,8 @@ FREE_CALLS = frozenset(
 """The calls that count for no quota of bytes."""
 CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique", "cancel_set": "id"}
 """The calls that cancel a job or a job set, each with the argument that names it in the audit log."""
+STORING_CALLS = ("take_permits", "take_key_permits", "send_requests", "send_replies")
+"""The calls that create keys under the name of the queue, and have no topic among their arguments."""
 PROGRESS_BYTES_MAX = 65_536
 RESULT_BYTES_MAX = (1 << 20) + 1
 
@@ -215,8 +218,12 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
         raise ValueError("The level is no topic of the queue.")
     if call_name == "create" and await ctx.engine.topics.find(call.queue) is None:
         raise build_no_topic_error()
-    if call_name in ("take_permits", "take_key_permits") and not (topics and await may_store(call.queue, ctx)):
+    if call_name in STORING_CALLS and not (topics and await may_store(call.queue, ctx)):
         raise build_no_topic_error()
+    if call_name == "send_requests":
+        check_requests(topics, arguments["address"], arguments["new"])
+    if call_name == "send_replies":
+        check_replies(arguments["replies"])
     if call_name == "acknowledge":
         check_ending_order(arguments["endings"])
     if call_name == "report":
@@ -272,6 +279,14 @@ def check_data(call_name: str, data: bytes) -> None:
         quoted = orjson.dumps(data.decode(errors="replace"))
         if len(quoted) > 2 * len(data) + 2:
             raise ValueError("The call of a job is JSON.")
+
+
+def check_replies(replies: Mapping[str, bytes]) -> None:
+    """Raise ValueError if there is no reply, and MESSAGE_TOO_LARGE if one is too large."""
+    if not replies:
+        raise ValueError("There is no reply.")
+    if max(map(len, replies.values())) > RESULT_BYTES_MAX + 1:
+        raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"A reply can have at most {RESULT_BYTES_MAX:,} bytes.")
 
 
 def check_ending_order(endings: Sequence[Ending]) -> None:

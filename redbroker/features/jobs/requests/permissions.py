@@ -35,6 +35,9 @@ CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     **dict.fromkeys(("read_set", "read_members"), READER_PERMISSIONS),
     **dict.fromkeys(("cancel_set", "find_member", "end_member", "take_due_sets"), MEMBER_PERMISSIONS),
     "take_final_turn": MEMBER_PERMISSIONS,
+    "send_requests": (*SENDER_PERMISSIONS, *READER_PERMISSIONS),
+    "read_replies": READER_PERMISSIONS,
+    **dict.fromkeys(("take_requests", "send_replies"), MEMBER_PERMISSIONS),
 }
 
 

@@ -30,9 +30,7 @@ TIME_LIMITS_HEADER = "rb-time-limits"
 LASTING_ID_HEADER = "rb-lasting-id"
 """The id by which an inbox knows a job that can come again with another `ID_HEADER`, or has none."""
 REQUEST_HEADER = "redbroker-request"
-"""The header of a job whose sender waits for the reply. It has the address for that, or is empty.
-
-The job's `EXPIRES_HEADER` has a time by the clock of Redis."""
+"""The header of a request in the log: see `app/replying/logged_requests.py`."""
 RESERVED_HEADERS = (
     SET_HEADER,
     AFTER_SET_HEADER,
@@ -139,7 +137,7 @@ def wants_result(record: ConsumerRecord | Record) -> bool:
 
 
 def is_request(record: ConsumerRecord | Record) -> bool:
-    """Return whether a job was sent with `Queue.request`. A dead letter that was sent again has no caller."""
+    """Return whether a record is a request. A dead letter that was sent again has no caller."""
     names = dict(record.headers)
     return REQUEST_HEADER in names and RESULT_HEADER in names and not is_resent(record.headers)
 

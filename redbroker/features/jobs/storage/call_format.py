@@ -11,7 +11,18 @@ from redbroker.features.jobs.storage.store import Calls
 CALLS_MAX = 200
 JSON_BYTES_MAX = 4 << 20
 """The most calls, and the most bytes of JSON, in one request."""
-CONSUMING_CALLS = ("read", "find", "scheduled", "cancel", "cancel_unique", "read_set", "read_members", "cancel_set")
+CONSUMING_CALLS = (
+    "read",
+    "find",
+    "scheduled",
+    "cancel",
+    "cancel_unique",
+    "read_set",
+    "read_members",
+    "cancel_set",
+    "take_requests",
+    "read_replies",
+)
 """The calls that count for the quota to consume."""
 BATCH_CALLS = ("add_many", "register_many")
 """The calls that store many jobs."""

@@ -7,20 +7,16 @@ A compaction copies the younger jobs. So it waits until it deletes as many. A ba
 
 Another group that has not read finished jobs holds them back, at most for the retention of the cluster. If no user has
 set that, handlers and streams hold them back without a limit (`engine/janitor/owed.py`).
-
-Finished requests are trimmed after a minute, unless an ordinary job is before them.
 """
 
 import logging
 from bisect import bisect_right
-from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import value_or_raise
 from redbroker.engine import Engine
 from redbroker.engine.janitor.compaction import Compaction
 from redbroker.engine.log.log import ACKS_ALL, Append
-from redbroker.features.jobs.storage.leading_requests import REQUEST_KEEP_MS, find_end_of_requests
 from redbroker.features.jobs.storage.unique_keys import free_unique_keys
 from redbroker.settings.kafka_configs.values import resolve_topic_defaults
 from redbroker.wire.markers import build_filler_batch
@@ -29,7 +25,6 @@ from redbroker.wire.records import read_header
 if TYPE_CHECKING:
     from array import array
     from collections.abc import Iterable
-    from uuid import UUID
 
     from redbroker.engine.janitor.other_groups import GroupPosition
     from redbroker.engine.janitor.stats import JanitorStats
@@ -58,8 +53,6 @@ class FinishedJobs:
         self._settings = engine.settings
         self._pressure = engine.pressure
         self._stats = engine.janitor.stats
-        self._ordinary_starts: dict[tuple[str, int], tuple[UUID, int]] = {}
-        """By partition, the id of its topic and the start of its log, if that is known to be no request."""
 
     async def delete_with_keys(self, partition: Partition, queue: str, keep_ms: int, now_ms: int) -> None:
         """Delete the finished jobs of a partition, and then their unique keys. Raises KafkaError."""
@@ -77,32 +70,12 @@ class FinishedJobs:
         # A share group finishes records in any order, so the scripts look at its ranges instead.
         committed_offsets = [position.offset for position in positions if not position.is_share_group]
         read_end_offset = min([end_offset, *committed_offsets])
-        log_start_offset = await self._delete_before(share, read_end_offset, now_ms - keep_ms, alone=False)
-        if keep_ms > REQUEST_KEEP_MS and not topic.tiered:
-            await self._trim_requests(share, log_start_offset, now_ms)
+        await self._delete_before(share, read_end_offset, now_ms - keep_ms, alone=False)
 
         retention_ms = get_cluster_retention_ms(topic)
         if not positions or retention_ms < 0:
             return
         await self._delete_expired(share, positions, expired_ms=now_ms - max(keep_ms, retention_ms))
-
-    async def _trim_requests(self, share: SharePartition, log_start_offset: int, now_ms: int) -> None:
-        """Delete the old requests at the start of the log, as far as all groups have finished them."""
-        topic, partition_index = share.topic_partition
-        if self._ordinary_starts.get((topic.name, partition_index)) == (topic.id, log_start_offset):
-            return
-        find_end = partial(find_end_of_requests, self._log, topic, partition_index, log_start_offset)
-        state = await self._log.partitions.load_confirmed_state(share.partition)
-        if state.log_start_offset != log_start_offset or state.last_stable_offset <= log_start_offset:
-            return
-        if await find_end(log_start_offset + 1) == log_start_offset:
-            self._ordinary_starts[topic.name, partition_index] = topic.id, log_start_offset
-            return
-        old_end_offset, positions = await self.find_groups_behind(share, REQUEST_KEEP_MS, now_ms)
-        committed_offsets = [position.offset for position in positions if not position.is_share_group]
-        finished_end_offset = min(old_end_offset, await share.find_first_unfinished(alone=False), *committed_offsets)
-        [trim_result] = await self._log.trim([(topic, partition_index, await find_end(finished_end_offset))])
-        value_or_raise(trim_result)
 
     async def _delete_expired(self, share: SharePartition, positions: list[GroupPosition], expired_ms: int) -> None:
         """Delete the finished jobs that were sent until `expired_ms`, and warn of each group that has not read them.

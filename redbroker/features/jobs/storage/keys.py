@@ -1,4 +1,4 @@
-"""The Redis key of a job's state, and what it holds.
+"""The Redis keys of a job's state and of requests, and what they hold.
 
 `engine/keys.py` explains the notation, and has the other keys.
 
@@ -19,7 +19,14 @@ State and result of a job with `result=`: rb:{r:ID}:result
                             failing   1 if its dead letter is being stored, so that it cannot be cancelled
                             It expires. `result` is also the channel that publishes `value` and `cancel`
 
-The replies to the requests of one process are also published on the channel rb:{replies:ADDRESS}, see replies.py.
+Requests to a queue: rb:{requests:QUEUE}:NAME. All expire. `rules/tickets.py` describes a ticket
+
+    line              sorted set  the tickets of the requests that wait, by priority and time. Also a channel
+    bodies            hash        ticket -> its record; empty if its time was over before a process took it
+    deadlines         sorted set  the tickets in `bodies`, by their deadline
+    limit_names       hash        ticket -> the limit that has refused it
+    replies:ADDRESS   hash        ticket -> the reply, for one caller. Also a channel
+    last_call:ADDRESS string      the number of a process's last call, and the tickets that it has taken with that
 """
 
 
@@ -32,6 +39,22 @@ class ResultKeys:
         self.result = f"{prefix}:{{r:{job_id}}}:result".encode()
 
 
-def build_replies_channel(prefix: str, address: str) -> bytes:
-    """Return the channel for the replies to one process."""
-    return f"{prefix}:{{replies:{address}}}".encode()
+class RequestKeys:
+    """The keys of the requests to one queue. `shared` has those that belong to no process."""
+
+    __slots__ = ("_base", "line", "shared")
+
+    def __init__(self, prefix: str, queue: str) -> None:
+        self._base = f"{prefix}:{{requests:{queue}}}:".encode()
+        self.line = self._base + b"line"
+        self.shared = self.line, self._base + b"bodies", self._base + b"deadlines", self._base + b"limit_names"
+
+    def replies(self, address: str) -> bytes:
+        return b"%breplies:%b" % (self._base, address.encode())
+
+    def last_call(self, address: str) -> bytes:
+        return b"%blast_call:%b" % (self._base, address.encode())
+
+    def find_watched(self, address: str) -> bytes:
+        """Return the key and channel of a caller's replies. With an empty `address`, return those of the line."""
+        return self.replies(address) if address else self.line

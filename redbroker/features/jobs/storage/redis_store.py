@@ -35,6 +35,7 @@ from redbroker.features.jobs.storage.parking import (
     wake_parked,
 )
 from redbroker.features.jobs.storage.parts import JobParts
+from redbroker.features.jobs.storage.redis_requests import RedisRequests
 from redbroker.features.jobs.storage.redis_sets import RedisSets
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.features.jobs.storage.results import second_id
@@ -52,7 +53,6 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.reader import ShareReader
     from redbroker.engine.shares.shares import ShareRules
     from redbroker.features.jobs.rules.records import JobDelivery
-    from redbroker.features.jobs.storage.replies import WaitForReply
     from redbroker.features.jobs.storage.results import MayRun, Results, StoredJob
     from redbroker.features.jobs.storage.store import Ending, FirstState, HeldLimit, OnDead, Wait, WaitingJob
 
@@ -66,7 +66,7 @@ APPENDS_MAX = 100
 """How many calls a sender makes at most to append a job with a key, and the due jobs before it."""
 
 
-class RedisStore(RedisSets):
+class RedisStore(RedisSets, RedisRequests):
     """The store of one queue in Redis. `Calls` and `QueueStore` describe its methods in full.
 
     timeout_s   for so long, a failed call to Redis is repeated within a change that has several steps
@@ -278,21 +278,6 @@ class RedisStore(RedisSets):
 
     async def read(self, id: str) -> StoredJob | None:
         return await self._results.read(id)
-
-    async def find_reply_address(self) -> str:
-        """Return the address that a request should name for its reply, or an empty string."""
-        return await self._parts.results.replies.find_address(self._queue)
-
-    def expecting_result(self, job_id: str, address: str) -> contextlib.AbstractContextManager[WaitForReply]:
-        """Prepare for the result of a job that is sent within the block. Yield a function that waits for it."""
-        if not address:
-            return self._results.expecting(job_id)
-        replies = self._parts.results.replies
-        return replies.expecting(self._queue, job_id, lambda timeout_s: self._results.wait(job_id, timeout_s))
-
-    def send_reply(self, address: str, job_id: str, result: bytes) -> None:
-        """Pass the result of a request to its caller in the background. It must also be stored."""
-        self._parts.results.replies.send(address, self._queue, job_id, result)
 
     async def wait_for_result(
         self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]

@@ -11,7 +11,7 @@ A call with a `delivery` changes nothing unless that is the current delivery of 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -26,7 +26,6 @@ from redbroker.engine.slots import key_slot
 from redbroker.features.jobs import LUA
 from redbroker.features.jobs.rules.records import TTL_MS, digest
 from redbroker.features.jobs.storage.keys import ResultKeys
-from redbroker.features.jobs.storage.replies import FIRST_READ_S, Replies, WaitForReply
 
 if TYPE_CHECKING:
     from redbroker.engine.health.expiry import Expiry
@@ -180,7 +179,6 @@ class Results:
         self._expiry = expiry
         self._deliveries = deliveries
         self._copies_log = RateLimitedLog(log)
-        self.replies = Replies(storage, notifications, settings.key_prefix)
         self.can_register_appended = self._calls.mixes_slots
         """Whether Redis accepts `register_appended`, whose keys are in two slots."""
 
@@ -435,33 +433,6 @@ class Results:
                 elif should_cancel:
                     return
             await self._notifications.wait({key: counter}, required_growth=1, timeout_s=CANCEL_CHECK_S)
-
-    @contextlib.contextmanager
-    def expecting(self, job_id: str) -> Iterator[WaitForReply]:
-        """Subscribe to the result of a job that is sent within the block. Yield a function that waits as `wait` does.
-
-        The subscription is older than the job, so the usual result arrives in its notification, and needs no read.
-        It ends with the block: thousands of idle ones would stall the process when they end together.
-        """
-        now_s = asyncio.get_running_loop().time
-        key = self._job_key(job_id)
-        notified_result = None
-
-        def receive(message: bytes) -> None:
-            nonlocal notified_result
-            notified_result = parse_notified_result(message) or notified_result
-
-        async def wait_for_reply(timeout_s: float) -> bytes | None:
-            end_s = now_s() + timeout_s
-            if notified_result is None:
-                await self._notifications.wait({key: 0}, required_growth=1, timeout_s=min(FIRST_READ_S, timeout_s))
-            return notified_result or await self.wait(job_id, end_s - now_s())
-
-        try:
-            with self._notifications.reading(key, receive):
-                yield wait_for_reply
-        finally:
-            self._notifications.release(key)
 
     async def wait(self, job_id: str, timeout_s: float, instead: GetResult = no_substitute) -> bytes | None:
         """Wait for the result of a job and return it, or None after `timeout_s`.

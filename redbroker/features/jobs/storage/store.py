@@ -4,9 +4,9 @@
 of methods and parameters stay, and a new parameter has a default.
 """
 
-import contextlib
+import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol
 
 from pydantic import Field
 
@@ -16,6 +16,7 @@ from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.features.jobs.rules.key_names import KEY_NAME_PATTERN, LINE_PATTERN
 from redbroker.features.jobs.rules.records import JobDelivery
+from redbroker.features.jobs.rules.tickets import ADDRESS_PATTERN, TICKET_PATTERN, Stage
 from redbroker.features.jobs.storage.job_sets import (
     DISCARD,
     MemberOutcome,
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from redbroker.engine.rules.share_group import ShareHeartbeat
     from redbroker.engine.shares.reader import Delivery
     from redbroker.engine.shares.shares import ShareRules
-    from redbroker.features.jobs.storage.replies import WaitForReply
 
 IN_FLIGHT_MAX = 200_000
 SENT_MAX = 500
@@ -49,6 +49,10 @@ CHECKED_KEYS_MAX = 1_000
 """How many keys a member can hold or want in one call, and for how many others it can ask whether they have room."""
 JOBS_PER_CALL_MAX = 100
 """The most jobs in a call of `Calls.add_many` or `Calls.register_many`."""
+REQUESTS_PER_CALL_MAX = 100
+REQUEST_BATCH_BYTES = 1 << 19
+"""With so many bytes, a call has enough requests or replies."""
+FULL_LIMITS_MAX = 1_000
 KEEP_LOCK = -1
 """For `lock_ms` of `Calls.note`: do not change for how long the job counts as running."""
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
@@ -83,8 +87,39 @@ HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)]
 TopicName = Annotated[str, Field(pattern=r"^[a-zA-Z0-9._-]{1,249}$")]
 NewMember = tuple[Id, TopicName, TopicName, Ms, Ms, Annotated[int, Field(ge=0)]]
 """The fields of a `SetMember` from `token` to `delay_ms`, and the size of its batch."""
+Address = Annotated[str, Field(pattern=ADDRESS_PATTERN)]
+CallNumber = Annotated[int, Field(ge=1, le=2**53)]
+Ticket = Annotated[str, Field(pattern=TICKET_PATTERN)]
+Tickets = Annotated[list[Ticket], Field(max_length=REQUESTS_PER_CALL_MAX, fail_fast=True)]
+BytesByTicket = Annotated[dict[Ticket, bytes], Field(max_length=REQUESTS_PER_CALL_MAX)]
+LimitName = Annotated[str, Field(pattern="^[0-9a-f]{8}$")]
+"""Requests with the same name need the same limits."""
 Wait = Callable[[], Coroutine[Any, Any, object]]
 Partitions = Sequence[tuple[Topic, int]]
+
+
+class TakenRequests(NamedTuple):
+    """The result of `Calls.take_requests`. `bodies` are by ticket, and `dropped_count` requests were too late."""
+
+    now_ms: int
+    waiting_count: int
+    dropped_count: int
+    hurry_ms: int
+    bodies: dict[str, bytes]
+
+
+def pop_batch(bytes_by_ticket: dict[str, bytes]) -> dict[str, bytes]:
+    """Remove and return the first requests or replies, as many as one call should have."""
+    batch = dict[str, bytes]()
+    batch_bytes = 0
+    for ticket, data in bytes_by_ticket.items():
+        if len(batch) == REQUESTS_PER_CALL_MAX or batch_bytes >= REQUEST_BATCH_BYTES:
+            break
+        batch[ticket] = data
+        batch_bytes += len(data)
+    for ticket in batch:
+        del bytes_by_ticket[ticket]
+    return batch
 
 
 def split_waiting_jobs(jobs: Sequence[WaitingJob], data: bytes) -> list[NewRecord]:
@@ -410,6 +445,37 @@ class Calls(Protocol):
         `texts` has the reports by name, such as a member id. An empty one deletes the report with its name.
         """
 
+    # --- requests: `address` names the calling process, and `number` grows with each call that is no repetition ----
+
+    async def send_requests(
+        self, address: Address, number: CallNumber, new: BytesByTicket, ended: Tickets, asked: Tickets
+    ) -> tuple[int, list[Stage]]:
+        """Add the `new` requests to the line, and remove the `ended` ones with their replies.
+
+        Returns the time of Redis in ms, and how far each of the `asked` requests has come.
+        """
+
+    async def take_requests(
+        self,
+        address: Address,
+        number: CallNumber,
+        count: Annotated[int, Field(ge=0, le=REQUESTS_PER_CALL_MAX)],
+        hurry_ms: Ms,
+        awaited: Tickets,
+        full: Annotated[list[LimitName], Field(max_length=FULL_LIMITS_MAX, fail_fast=True)],
+        returned: Annotated[dict[Ticket, LimitName], Field(max_length=REQUESTS_PER_CALL_MAX)],
+    ) -> TakenRequests:
+        """Put back the `returned` requests. Take the `awaited` ones and `count` others, unless the queue is paused.
+
+        `lua/take_requests.lua` explains `hurry_ms` and `full`.
+        """
+
+    async def send_replies(self, address: Address, replies: BytesByTicket, keep_ms: Ms) -> None:
+        """Pass replies to the caller with this `address`, and keep them for it for at least `keep_ms`."""
+
+    async def read_replies(self, address: Address, received: Tickets) -> dict[str, bytes]:
+        """Remove the replies that a caller has `received`, and return some of its others by ticket."""
+
     # --- job sets: `topic` is that of the final job, and `id` is the id of both that job and the set ---------------
 
     async def open_set(
@@ -564,14 +630,11 @@ class QueueStore(Calls, Protocol):
     def watch_schedules(self, topic: Topic) -> Wait:
         """Return a function that waits until `send_due` may have another result than now."""
 
-    async def find_reply_address(self) -> str:
-        """Return the address that a request should name for its reply, or an empty string."""
+    async def watch_requests(self, address: str, on_message: Callable[[bytes], None], is_due: asyncio.Event) -> None:
+        """Pass on the messages for a caller, until cancelled. With an empty `address`, pass on those of the line.
 
-    def send_reply(self, address: str, job_id: str, result: bytes) -> None:
-        """Pass the result of a request to its caller in the background. It must also be stored."""
-
-    def expecting_result(self, job_id: str, address: str) -> contextlib.AbstractContextManager[WaitForReply]:
-        """Prepare for the result of a job that is sent within the block. Yield a function that waits for it."""
+        An empty message says that there may be something to read. Set `is_due` when all has been read.
+        """
 
     async def wait_for_result(
         self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]

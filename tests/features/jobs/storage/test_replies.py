@@ -5,12 +5,12 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 import pytest
+from redbroker.features.jobs.storage.replies import FIRST_READ_S, REPLY_BYTES_MAX
 
 from redbroker.app.wiring.engine import open_engine
 from redbroker.engine import Engine
 from redbroker.features.jobs.storage.keys import build_replies_channel
 from redbroker.features.jobs.storage.parts import JobParts
-from redbroker.features.jobs.storage.replies import FIRST_READ_S, REPLY_BYTES_MAX
 from redbroker.settings.config import Settings
 from tests.support.servers import Server
 from tests.support.waiting import until

@@ -1,58 +1,42 @@
-"""The time of Redis, as this process knows it. Callers and workers use it, so their own clocks need not agree."""
+"""The time of Redis, as this process knows it. Callers and repliers use it, so their own clocks need not agree."""
 
 import math
-from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.features.jobs.app.stores import get_queue_store
-from redbroker.features.jobs.storage.repeated import call_with_retries
-
-if TYPE_CHECKING:
-    from redbroker.app.sending.sender import Sender
+from redbroker.client.clock import Clock
 
 VALID_S = 10.0
-SLOW_READ_S = 0.05
-SLOW_READ_VALID_S = 0.5
-"""A reading can be wrong by as much as it has taken. So a slow one is soon replaced."""
+VAGUE_MS = 50
+VAGUE_VALID_S = 0.5
+"""A reading can be wrong by as much as its call has taken. So a vague one is soon replaced."""
 
 
 class RedisClock:
-    """The clock of the Redis server that has the first partition of a queue. Call `update` before `now_ms`."""
+    """The clock of the Redis server that has the requests of a queue. It is never ahead of that one."""
 
-    def __init__(self, sender: Sender, queue: str) -> None:
-        self._sender = sender
-        self._queue = queue
-        self._offset_ms: float | None = None  # the time of Redis minus `Clock.now_s`
-        self._read_s = math.inf
+    def __init__(self, clock: Clock) -> None:
+        self.now_s = clock.now_s
+        self._offset_ms = clock.now_ms() - clock.now_s() * 1000  # the time of Redis minus `now_s`
         self._valid_until_s = -math.inf
 
     @property
-    def was_read(self) -> bool:
-        """Whether `update` has ever succeeded."""
-        return self._read_s != math.inf
+    def is_current(self) -> bool:
+        """Whether it was set lately. Before it is first set, it is the clock of this process."""
+        return self.now_s() < self._valid_until_s
 
     def now_ms(self) -> int:
-        """Return the milliseconds since 1970. If the time of Redis is unknown, use that of this process."""
-        clock = self._sender.clock
-        if self._offset_ms is None:
-            return clock.now_ms()
-        return round(clock.now_s() * 1000 + self._offset_ms)
+        """Return the milliseconds since 1970."""
+        return int(self.now_s() * 1000 + self._offset_ms)
 
-    async def update(self) -> None:
-        """Read the time of Redis, unless that was done lately. This waits while Redis is unreachable."""
-        if not self._read_s <= self._sender.clock.now_s() < self._valid_until_s:  # a test's clock begins anew
-            await call_with_retries(self._read)
+    def set(self, redis_ms: int, sent_s: float) -> None:
+        """Note the time in the reply to a call that was sent at `sent_s`.
 
-    async def _read(self) -> None:
-        now_s = self._sender.clock.now_s
-        topic = await self._sender.ensure_topic(self._queue)
-        began_s = now_s()
-        try:
-            redis_ms = await get_queue_store(self._sender, self._queue).now_ms(topic)
-            self._offset_ms = redis_ms - now_s() * 1000
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # Apache Kafka does not report its time
-                raise
-        self._read_s = now_s()
-        is_slow = self._read_s - began_s > SLOW_READ_S
-        self._valid_until_s = self._read_s + (SLOW_READ_VALID_S if is_slow else VALID_S)
+        Redis has read it between then and now. The clock moves only as far as that requires, so a reply that this
+        process reads late does not spoil it.
+        """
+        now_s = self.now_s()
+        offset_ms_min = redis_ms - now_s * 1000
+        offset_ms_max = redis_ms + 1 - sent_s * 1000  # Redis has rounded down
+        if self._valid_until_s == -math.inf or not offset_ms_min <= self._offset_ms <= offset_ms_max:
+            self._offset_ms = offset_ms_min
+        is_vague = offset_ms_max - self._offset_ms > VAGUE_MS
+        self._valid_until_s = now_s + (VAGUE_VALID_S if is_vague else VALID_S)

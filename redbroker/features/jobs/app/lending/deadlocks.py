@@ -20,8 +20,8 @@ from redbroker.features.jobs.storage.origin import Origin
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
+    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.lending.lent_slots import LentSlots
-    from redbroker.features.jobs.app.locked_partition import LockedJob
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.worker import Worker
 
@@ -47,7 +47,7 @@ class DeadlockWatch:
         worker: Worker,
         sender: Sender,
         *,
-        running: Collection[LockedJob],
+        running: Collection[Work],
         slots: LentSlots,
         awaited_jobs: AwaitedJobs,
         find_function: Callable[[ConsumerRecord], str | None],

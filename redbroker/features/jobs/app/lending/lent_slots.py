@@ -31,7 +31,7 @@ from redbroker.features.jobs.rules.set_ids import read_set_header
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Counts
     from redbroker.client.types import ConsumerRecord
-    from redbroker.features.jobs.app.locked_partition import LockedJob
+    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.result_waits import WaitEvent
     from redbroker.features.jobs.app.worker import Worker
@@ -63,7 +63,7 @@ class LentSlots:
         worker: Worker,
         demands: defaultdict[str, Demand],
         *,
-        running: Collection[LockedJob],
+        running: Collection[Work],
         counts: Counts,
         find_function: Callable[[ConsumerRecord], str | None],
         is_at_limit: Callable[[], bool],
@@ -84,14 +84,14 @@ class LentSlots:
         self._is_at_limit = is_at_limit
         self._loop = asyncio.get_running_loop()
         self._reminders = Reminders(log)
-        self._lenders = set["LockedJob"]()
+        self._lenders = set["Work"]()
         self._parent_functions = Counter[str | None]()  # of the jobs in `waits` that have `result=` themselves
         self._answer_count = 0
-        self._polls = dict["LockedJob", Polls]()
+        self._polls = dict["Work", Polls]()
         self._has_new_wait = asyncio.Event()
         # The jobs that gave up a wait while no job could start: the awaited queue, and the failures until then.
-        self._gave_up = dict["LockedJob", tuple[str, int]]()
-        self.waits = dict["LockedJob", Counter[tuple[str, str]]]()
+        self._gave_up = dict["Work", tuple[str, int]]()
+        self.waits = dict["Work", Counter[tuple[str, str]]]()
         """For each running job that has ever waited, the queues and ids of the jobs for which it waits now."""
 
     @property
@@ -109,11 +109,11 @@ class LentSlots:
         """The ids of the jobs of this queue for which this process waits, the oldest wait first."""
         return list(self._demand.ids)
 
-    def is_lender(self, job: LockedJob) -> bool:
+    def is_lender(self, job: Work) -> bool:
         """Return whether a job waits for a result."""
         return job in self._lenders
 
-    def list_awaited(self, job: LockedJob) -> list[tuple[str, str]]:
+    def list_awaited(self, job: Work) -> list[tuple[str, str]]:
         """Return the queues and ids of the jobs for which a job waits, with `result()` or by polling."""
         awaited_jobs = list(self.waits.get(job, ()))
         if job in self._polls:
@@ -151,7 +151,7 @@ class LentSlots:
         slot_count = min(self._concurrency, self._queue.limit.running_max or self._concurrency)
         return self._awaited_queues if self.lender_count >= slot_count else ()
 
-    def may_borrow(self, job: LockedJob) -> bool:
+    def may_borrow(self, job: Work) -> bool:
         """Return whether a job may run in a lent slot: this process waits for it, or another process may."""
         record = job.record
         if not wants_result(record):
@@ -164,11 +164,11 @@ class LentSlots:
         set_id, _ = membership
         return set_id.id in self._demand.ids  # its final job is awaited
 
-    def should_keep(self, job: LockedJob) -> bool:
+    def should_keep(self, job: Work) -> bool:
         """Return whether a locked job should stay here for a lent slot: if returned, it goes behind the backlog."""
         return 0 < len(self._lenders) < len(self._running) and self._waits_for_itself() and self.may_borrow(job)
 
-    def report(self, job: LockedJob, event: WaitEvent, queue: str, job_id: str) -> None:
+    def report(self, job: Work, event: WaitEvent, queue: str, job_id: str) -> None:
         """Note that a job polls the job `job_id` of `queue`, or begins or ends a wait for it, in any event loop."""
         with contextlib.suppress(RuntimeError):  # the event loop is closed
             if asyncio.get_running_loop() is self._loop:
@@ -176,7 +176,7 @@ class LentSlots:
             else:  # the awaited job belongs to another app
                 self._loop.call_soon_threadsafe(self._note_event, job, event, queue, job_id)
 
-    def _note_event(self, job: LockedJob, event: WaitEvent, queue: str, job_id: str) -> None:
+    def _note_event(self, job: Work, event: WaitEvent, queue: str, job_id: str) -> None:
         # A task or a thread of a job can outlive it. Its waits do not count then.
         if job not in self._running:
             return
@@ -188,7 +188,7 @@ class LentSlots:
         elif event != "polled" and (queue, job_id) in self.waits.get(job, ()):
             self._end_wait(job, queue, job_id, is_answered=event == "answered")
 
-    def _note_poll(self, job: LockedJob, queue: str, job_id: str) -> None:
+    def _note_poll(self, job: Work, queue: str, job_id: str) -> None:
         """Note a read of a status, unless it is that of the job itself or its set: that is a check for a cancel."""
         membership = read_set_header(job.record)
         is_own_set = membership is not None and membership[0].id == job_id
@@ -199,7 +199,7 @@ class LentSlots:
             job.task.add_done_callback(lambda _: self._polls.pop(job))
         self._polls[job].add(queue, job_id, self._loop.time())
 
-    def _begin_wait(self, job: LockedJob, queue: str, job_id: str) -> None:
+    def _begin_wait(self, job: Work, queue: str, job_id: str) -> None:
         if job not in self.waits:
             self.waits[job] = Counter()
             if wants_result(job.record):
@@ -212,7 +212,7 @@ class LentSlots:
             if demand.ids:  # this wait may close a circle through any awaited queue
                 demand.on_new_wait()
 
-    def _end_wait(self, job: LockedJob, queue: str, job_id: str, *, is_answered: bool) -> None:
+    def _end_wait(self, job: Work, queue: str, job_id: str, *, is_answered: bool) -> None:
         is_full = len(self._running) >= self._concurrency or self._is_at_limit()
         if is_answered:
             self._answer_count += 1
@@ -225,7 +225,7 @@ class LentSlots:
         if not self.waits[job]:
             self._lenders.discard(job)
 
-    def forget(self, job: LockedJob) -> None:
+    def forget(self, job: Work) -> None:
         """Forget a job in `waits` whose attempt has ended. Warn if it has failed after a wait that may be a deadlock.
 
         One process cannot know that for sure: other processes may hold the permits, or run the other queue.

@@ -19,8 +19,8 @@ from redbroker.features.jobs.storage.limits import WHOLE_QUEUE, Limit
 if TYPE_CHECKING:
     from redbroker.app.retries import Retry
     from redbroker.client.types import ConsumerRecord
+    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.limits.job_keys import KeyTemplate
-    from redbroker.features.jobs.app.locked_partition import LockedJob
 
 NO_LINE = ""
 
@@ -64,7 +64,7 @@ class KeyNames:
             return [name]
         return [name + suffix for suffix in (*self._line_suffixes.values(), *self._side_suffixes.values())]
 
-    def list_names(self, job: LockedJob) -> tuple[str, ...]:
+    def list_names(self, job: Work) -> tuple[str, ...]:
         """Return the names under which a job needs room: first that for its function, then that for the queue."""
         return tuple(line[:KEY_NAME_LENGTH] for line in self.list_lines(job.record))
 

@@ -29,6 +29,7 @@ from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.features.jobs.app.failed_calls import note_failed_call
 from redbroker.features.jobs.app.limits.key_limits import KeyLimits
 from redbroker.features.jobs.app.limits.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
+from redbroker.features.jobs.app.locked_partition import LockedJob
 from redbroker.features.jobs.app.locks import RENEWALS_PER_LOCK
 from redbroker.features.jobs.app.membership import PERMISSION_DENIED_CODES
 from redbroker.features.jobs.app.permit import Permit, compute_fresh_s
@@ -39,8 +40,8 @@ from redbroker.features.jobs.storage.store import PERMITS_PER_CALL_MAX
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
+    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.limits.last_permits import RenewPermits
-    from redbroker.features.jobs.app.locked_partition import LockedJob
     from redbroker.features.jobs.app.membership import ShareMembership
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.storage.store import HeldLimit, QueueStore
@@ -62,7 +63,7 @@ class Room(NamedTuple):
 class Request(NamedTuple):
     """A job that has a slot, and waits for the reply. `name` is that of its function's limit, or `WHOLE_QUEUE`."""
 
-    job: LockedJob
+    job: Work
     name: str
     permit: asyncio.Future[Permit | None]
     key_names: tuple[str, ...]
@@ -223,12 +224,17 @@ class Limiter:
 
     # --- for the executor ----------------------------------------------------------------------------------------
 
-    async def take_permit(self, job: LockedJob) -> Permit | None:
+    async def take_permit(self, job: Work) -> Permit | None:
         """Return a permit for a job, which the caller must release. Without room, return None."""
         name = self._find_limit_name(job)
         if name is None:
             return Permit(lambda: None, self._clock)
         return await self._ask(job, name, self._requests)
+
+    def name_limits(self, work: Work) -> str:
+        """Return a string that is the same for all work that needs the same limits."""
+        key_names = () if self._keys is None else self._keys.names.list_names(work)
+        return " ".join((self._find_limit_name(work) or "", *key_names))
 
     def note_dropped(self, job: LockedJob) -> None:
         """Note that a job ends without a permit. It may have been woken, so the next one of its key takes its turn."""
@@ -255,7 +261,7 @@ class Limiter:
             return False
         return self.has_queue_room and self._rooms[name].jobs > 0
 
-    async def _take_again(self, job: LockedJob, name: str) -> Permit:
+    async def _take_again(self, job: Work, name: str) -> Permit:
         """Wait for a new permit for a job whose permit is spent. It comes before the other jobs of this process."""
         permit = await self._ask(job, name, self._renewals)
         assert permit is not None
@@ -266,7 +272,7 @@ class Limiter:
             raise
         return permit
 
-    async def _ask(self, job: LockedJob, name: str, requests: list[Request]) -> Permit | None:
+    async def _ask(self, job: Work, name: str, requests: list[Request]) -> Permit | None:
         """Add a request for a permit to `requests`, and wait for the answer."""
         key_names = () if self._keys is None else self._keys.names.list_names(job)
         request = Request(job, name, asyncio.get_running_loop().create_future(), key_names)
@@ -279,7 +285,7 @@ class Limiter:
                 permit.release()
             raise
 
-    def _find_limit_name(self, job: LockedJob) -> str | None:
+    def _find_limit_name(self, job: Work) -> str | None:
         """Return the name of the narrowest limit of a job, or None if it needs no permit."""
         function = self._find_function(job.record)
         if function is None:
@@ -323,7 +329,8 @@ class Limiter:
             try:
                 refused = await self._request_permits([*renewals, *requests], checked_names)
                 renewed_jobs = {request.job for request in renewals}
-                await self._on_refused([request.job for request in refused if request.job not in renewed_jobs])
+                refused_work = [request.job for request in refused if request.job not in renewed_jobs]
+                await self._on_refused([work for work in refused_work if isinstance(work, LockedJob)])
                 if keys is not None:
                     await self._wake_keys(keys, checked_names)
                 await self._wake_parked()

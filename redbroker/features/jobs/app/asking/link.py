@@ -1,0 +1,217 @@
+"""Sends the requests of this process to one queue, and receives their replies, for as long as the app runs.
+
+One call of `send_requests` is in flight at a time, and has all that has come up since the last one. Replies arrive as
+messages. Redis also keeps them, and they are read whenever a message may be missing.
+"""
+
+import asyncio
+import contextvars
+from typing import TYPE_CHECKING
+
+from redbroker.app.sending.app_loop import StoppedError
+from redbroker.base.backoff import Backoff
+from redbroker.base.errors import KafkaError
+from redbroker.features.jobs.app.asking.redis_clock import RedisClock
+from redbroker.features.jobs.app.stores import create_queue_store
+from redbroker.features.jobs.rules.tickets import TICKET_LENGTH, Stage, build_ticket, create_address
+from redbroker.features.jobs.storage.store import REQUESTS_PER_CALL_MAX, pop_batch
+
+if TYPE_CHECKING:
+    from redbroker.app.sending.sender import Sender
+
+BACKOFF_S = 0.02
+BACKOFF_S_MAX = 0.25
+READ_INTERVAL_S = 1.0
+"""While requests wait, their replies are also read at this interval: a cut connection may be unnoticed."""
+ENDED_MAX = 10_000
+"""Further requests are not removed by this process, but after their time."""
+
+Outcome = bytes | Stage | Exception | None
+"""A reply; or how far the request is; or why it was not sent; or None if the time for a wait is over."""
+
+
+class Link:
+    """The requests to one queue, on the engine that the app has now. Create it in the event loop of the app."""
+
+    def __init__(self, sender: Sender, queue: str) -> None:
+        self.engine = sender.engine
+        self.store = create_queue_store(self.engine, queue, timeout_s=0)
+        self.clock = RedisClock(sender.clock)
+        self.error: KafkaError | None = None
+        """That of the last call, if it has failed."""
+        self.outcomes: dict[str, asyncio.Future[Outcome]] = {}
+        """By ticket, for each request whose caller waits."""
+        self._loop = asyncio.get_running_loop()
+        self._address = create_address()
+        self._request_count = 0
+        self._call_count = 0
+        self._unsent: dict[str, bytes] = {}  # the bodies by ticket
+        self._ended: list[str] = []
+        self._asked: list[str] = []
+        self._clock_waits: list[asyncio.Future[Exception | None]] = []
+        self._has_work = asyncio.Event()
+        self._may_have_missed = asyncio.Event()
+        self._needs_messages = asyncio.Event()
+        self._read_timer: asyncio.TimerHandle | None = None
+        # It must not belong to the handler that has made the first request.
+        self._context = contextvars.Context()
+        self._task = self._context.run(sender.calls.start_call, self._run())
+
+    async def wait_for_clock(self) -> None:
+        """Wait until `clock` is set. Raises KafkaError if Redis or a worker rejects the call for good."""
+        if self._task.done():
+            raise StoppedError
+        outcome: asyncio.Future[Exception | None] = self._loop.create_future()
+        self._clock_waits = [*(wait for wait in self._clock_waits if not wait.done()), outcome]
+        self._has_work.set()
+        if error := await outcome:
+            raise error
+
+    def send(self, priority: str, left_s: float, body: bytes) -> str:
+        """Send a request soon, and return its ticket. Its caller awaits `outcomes[ticket]`, and must call `end`."""
+        if self._task.done():
+            raise StoppedError
+        self._request_count += 1
+        now_ms = self.clock.now_ms()
+        ticket = build_ticket(priority, now_ms, now_ms + int(left_s * 1000), self._address, self._request_count)
+        self.outcomes[ticket] = self._loop.create_future()
+        self._unsent[ticket] = body
+        self._has_work.set()
+        if self._read_timer is None:
+            self._set_read_timer()
+        return ticket
+
+    def is_unsent(self, ticket: str) -> bool:
+        """Return whether Redis has surely not got a request."""
+        return ticket in self._unsent
+
+    def ask_stage(self, ticket: str) -> None:
+        """Give a request a new outcome, which is how far it has come, unless its reply arrives before."""
+        self.outcomes[ticket] = self._loop.create_future()
+        self._asked.append(ticket)
+        self._has_work.set()
+
+    def resolve(self, ticket: str, outcome: Outcome) -> None:
+        """Give a request its outcome, unless it has one."""
+        future = self.outcomes.get(ticket)
+        if future is not None and not future.done():
+            future.set_result(outcome)
+
+    def end(self, ticket: str, *, withdraws: bool) -> None:
+        """Forget a request. If its caller `withdraws` it, Redis learns that at once, so that it does not start.
+
+        A request whose time is over stays in line: the replier that drops it learns that it is overloaded.
+        """
+        del self.outcomes[ticket]
+        if self._unsent.pop(ticket, None) is None and withdraws:
+            self._remove_later(ticket)
+            self._has_work.set()
+
+    # --- in the background ---------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        """Send and receive until the app stops. Then end the waits of all callers."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._send_regularly())
+                tasks.create_task(self._read_missed_replies())
+                tasks.create_task(self.store.watch_requests(self._address, self._receive, self._needs_messages))
+        finally:
+            if self._read_timer is not None:
+                self._read_timer.cancel()
+            for ticket in self.outcomes:
+                self.resolve(ticket, StoppedError())
+            self._end_clock_waits(StoppedError())
+
+    async def _send_regularly(self) -> None:
+        while True:
+            await self._has_work.wait()
+            self._has_work.clear()
+            await self._send_batch()
+            if self._unsent or self._asked or len(self._ended) >= REQUESTS_PER_CALL_MAX:
+                self._has_work.set()
+
+    async def _send_batch(self) -> None:
+        """Make the next call, and repeat it with the same number while callers wait for it."""
+        self._call_count += 1
+        new = pop_batch(self._unsent)
+        backoff = None
+        while True:
+            ended = self._ended[-REQUESTS_PER_CALL_MAX:]  # the last ones may be withdrawals
+            asked = self._asked[:REQUESTS_PER_CALL_MAX]
+            del self._ended[-REQUESTS_PER_CALL_MAX:]
+            del self._asked[:REQUESTS_PER_CALL_MAX]
+            sent_s = self.clock.now_s()
+            try:
+                redis_ms, stages = await self.store.send_requests(self._address, self._call_count, new, ended, asked)
+                break
+            except KafkaError as error:
+                self.error = error
+                if not error.retriable:
+                    for ticket in new:
+                        self.resolve(ticket, error)
+                    self._end_clock_waits(error)
+                    return
+            self._ended += ended
+            backoff = backoff or Backoff(BACKOFF_S, BACKOFF_S_MAX)
+            await backoff.sleep()
+            new = {ticket: body for ticket, body in new.items() if ticket in self.outcomes}
+            if not self.outcomes and all(wait.done() for wait in self._clock_waits):
+                return
+        self.error = None
+        self.clock.set(redis_ms, sent_s)
+        if self._clock_waits:
+            self._end_clock_waits(None)
+        for ticket, stage in zip(asked, stages, strict=True):
+            self.resolve(ticket, stage)
+
+    def _end_clock_waits(self, error: Exception | None) -> None:
+        for wait in self._clock_waits:
+            if not wait.done():
+                wait.set_result(error)
+        self._clock_waits.clear()
+
+    def _remove_later(self, ticket: str) -> None:
+        """Let the next call remove a request and its reply from Redis."""
+        if len(self._ended) < ENDED_MAX:
+            self._ended.append(ticket)
+
+    def _receive(self, message: bytes) -> None:
+        """Pass on the replies in a message of `send_replies.lua`. An empty one says that there may be some to read."""
+        if not message:
+            self._may_have_missed.set()
+        start = 0
+        while start < len(message):
+            size_start = start + TICKET_LENGTH
+            reply_start = message.index(b" ", size_start) + 1
+            end = reply_start + int(message[size_start:reply_start])
+            self._accept(message[start:size_start].decode(), message[reply_start:end])
+            start = end
+
+    def _accept(self, ticket: str, reply: bytes) -> None:
+        self.resolve(ticket, reply)
+        self._remove_later(ticket)
+
+    async def _read_missed_replies(self) -> None:
+        while True:
+            self._needs_messages.set()
+            await self._may_have_missed.wait()
+            self._may_have_missed.clear()
+            try:
+                replies = await self.store.read_replies(self._address, [])
+                while replies:
+                    for ticket, reply in replies.items():
+                        self._accept(ticket, reply)
+                    replies = await self.store.read_replies(self._address, list(replies))
+            except KafkaError:  # `_read_if_waiting` repeats it at the latest
+                await asyncio.sleep(BACKOFF_S_MAX)
+
+    def _set_read_timer(self) -> None:
+        self._read_timer = self._loop.call_later(READ_INTERVAL_S, self._read_if_waiting, context=self._context)
+
+    def _read_if_waiting(self) -> None:
+        """Read the replies if requests wait. Without any, let the next request set the timer again."""
+        self._read_timer = None
+        if self.outcomes:
+            self._may_have_missed.set()
+            self._set_read_timer()

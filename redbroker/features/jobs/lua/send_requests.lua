@@ -1,0 +1,67 @@
+-- send_requests: the one call of a caller. It adds requests to the line, removes others, and says how far some are.
+--
+-- `number` grows with each call of the caller, unless that is repeated. So no request is added twice, also after it
+-- has run. `new`, `ended` and `asked` are tickets, one after another. REST has a body for each new one.
+--
+-- It also removes the requests of callers that have died, so no other task has to.
+--
+-- The stage of an asked request is 'waiting' if no process has taken it, 'taken', or 'unknown' if Redis has lost it.
+--
+-- KEYS     line bodies deadlines limit_names replies last_call
+-- ARGV     number:int new ended asked
+-- REST     body
+-- RETURNS  now_ms stage...
+-- USES     clock request_tickets
+
+local SWEPT_MAX = '200'
+local now = clock()
+
+local function remove(tickets)
+  if #tickets == 0 then return end
+  redis.call('HDEL', bodies, unpack(tickets))
+  redis.call('HDEL', limit_names, unpack(tickets))
+  redis.call('ZREM', line, unpack(tickets))
+  redis.call('ZREM', deadlines, unpack(tickets))
+end
+
+local function add(tickets)
+  local fields, positions, ends = {}, {}, {}
+  local last_deadline = now
+  for index, ticket in ipairs(tickets) do
+    fields[2 * index - 1], fields[2 * index] = ticket, ARGV[REST + index - 1]
+    positions[2 * index - 1], positions[2 * index] = position_of(ticket), ticket
+    ends[2 * index - 1], ends[2 * index] = string.sub(ticket, 15, 27), ticket
+    last_deadline = math.max(last_deadline, deadline_of(ticket))
+  end
+  local keep_ms = last_deadline - now + KEPT_MS
+  redis.call('SET', last_call, ARGV[1], 'PX', string.format('%d', keep_ms))
+  redis.call('HSET', bodies, unpack(fields))
+  redis.call('ZADD', line, unpack(positions))
+  redis.call('ZADD', deadlines, unpack(ends))
+  keep_for(bodies, keep_ms)
+  keep_for(line, keep_ms)
+  keep_for(deadlines, keep_ms)
+  redis.call('SPUBLISH', line, 'new')
+end
+
+local function find_stage(ticket)
+  local body = redis.call('HGET', bodies, ticket)
+  if not body then return 'unknown' end
+  if body == '' or redis.call('ZSCORE', line, ticket) then return 'waiting' end -- see take_requests.lua
+  return 'taken'
+end
+
+if new ~= '' and number > (redis.call('GET', last_call) or 0) + 0 then
+  add(split_tickets(new))
+  remove(redis.call('ZRANGEBYSCORE', deadlines, '0', string.format('%d', now - KEPT_MS), 'LIMIT', '0', SWEPT_MAX))
+end
+if ended ~= '' then
+  local tickets = split_tickets(ended)
+  remove(tickets)
+  redis.call('HDEL', replies, unpack(tickets))
+end
+local result = {now}
+for index, ticket in ipairs(split_tickets(asked)) do
+  result[index + 1] = find_stage(ticket)
+end
+return result

@@ -1,0 +1,135 @@
+-- take_requests: gives up to `count` requests to one process, and drops those whose time is over.
+--
+-- The oldest request comes first, unless it has less than `hurry_ms` left. Then the newest of its priority do: see
+-- app/replying/replier.py. A request that is dropped raises `hurry_ms` to its time limit, and keeps an empty body.
+--
+-- `number` grows with each call of the process, unless that is repeated. A repeated call gets the same requests.
+--
+-- `awaited` are tickets, one after another. These requests are taken besides the `count`, if they wait.
+--
+-- REST has the requests that go back because of a limit, with its name. Of those with one name, a call gets only one,
+-- and none if the name is among `full`, each between spaces. So they do not keep other requests from starting.
+--
+-- KEYS     line bodies deadlines limit_names last_call
+-- ARGV     number:int count:int hurry_ms:int awaited full
+-- REST     ticket limit_name
+-- RETURNS  now_ms waiting_count dropped_count hurry_ms ticket_and_body...
+-- USES     clock allow_when_full request_tickets
+
+local BYTES_MAX = 1048576
+local SEEN_MORE = 50 -- so many requests more than `count` are looked at
+local SEEN_MORE_WITH_LIMITS = 1000
+
+local now = clock()
+local result = {now, 0, 0, hurry_ms}
+local taken, dropped = {}, {}
+local taken_bytes = 0
+
+local function add_to_result(ticket)
+  local body = redis.call('HGET', bodies, ticket)
+  if not body then return end -- its caller has given up
+  result[#result + 1] = ticket
+  result[#result + 1] = body
+  taken_bytes = taken_bytes + #body
+end
+
+local function put_back()
+  allow_when_full(bodies)
+  local keep_ms = redis.call('TTL', deadlines) * 1000
+  for index = REST, #ARGV, 2 do
+    local ticket = ARGV[index]
+    if redis.call('HEXISTS', bodies, ticket) == 1 then
+      redis.call('ZADD', line, position_of(ticket), ticket)
+      redis.call('HSET', limit_names, ticket, ARGV[index + 1])
+    end
+  end
+  keep_for(line, keep_ms)
+  keep_for(limit_names, keep_ms)
+end
+
+-- Drops the expired ones of the oldest requests, and returns the others.
+local function read_oldest(seen_count)
+  local tickets = {}
+  for _, ticket in ipairs(redis.call('ZRANGE', line, '0', string.format('%d', seen_count - 1))) do
+    if deadline_of(ticket) > now then
+      tickets[#tickets + 1] = ticket
+    else
+      dropped[#dropped + 1] = ticket
+      hurry_ms = math.max(hurry_ms, deadline_of(ticket) - string.sub(ticket, 2, 14))
+    end
+  end
+  if #dropped > 0 then
+    allow_when_full(bodies)
+    redis.call('ZREM', line, unpack(dropped))
+    for _, ticket in ipairs(dropped) do
+      if redis.call('HEXISTS', bodies, ticket) == 1 then redis.call('HSET', bodies, ticket, '') end
+    end
+  end
+  return tickets
+end
+
+local function read_newest(priority, seen_count)
+  local last_position = priority .. '9999999999999'
+  local first_position = priority .. '0000000000000'
+  local limit = string.format('%d', seen_count)
+  return redis.call('ZREVRANGEBYSCORE', line, last_position, first_position, 'LIMIT', '0', limit)
+end
+
+local has_limits = false
+local is_seen = {}
+local is_name_taken = {}
+
+-- Takes a request that waits, unless its time is over or a limit holds it back. Returns whether it has.
+local function take(ticket)
+  if is_seen[ticket] or deadline_of(ticket) <= now or taken_bytes >= BYTES_MAX then return false end
+  is_seen[ticket] = true
+  local name = has_limits and redis.call('HGET', limit_names, ticket)
+  if name then
+    if is_name_taken[name] or string.find(full, ' ' .. name .. ' ', 1, true) then return false end
+    is_name_taken[name] = true
+  end
+  taken[#taken + 1] = ticket
+  add_to_result(ticket)
+  return true
+end
+
+local function take_in_order()
+  local seen_count = count + (has_limits and SEEN_MORE_WITH_LIMITS or SEEN_MORE)
+  local hurried_priority = nil
+  for _, oldest in ipairs(read_oldest(seen_count)) do
+    local priority = string.sub(oldest, 1, 1)
+    if count > 0 and deadline_of(oldest) - now <= hurry_ms and priority ~= hurried_priority then
+      hurried_priority = priority
+      for _, newest in ipairs(read_newest(priority, seen_count)) do
+        if count > 0 and take(newest) then count = count - 1 end
+      end
+    end
+    if count == 0 then return end
+    if take(oldest) then count = count - 1 end
+  end
+end
+
+local function remember_call()
+  local keep_ms = redis.call('TTL', deadlines) * 1000 + KEPT_MS
+  allow_when_full(bodies)
+  redis.call('SET', last_call, ARGV[1] .. ' ' .. table.concat(taken), 'PX', string.format('%d', keep_ms))
+end
+
+local last_number, last_taken = string.match(redis.call('GET', last_call) or '0 ', '^(%d+) (.*)$')
+if number == last_number + 0 then
+  for _, ticket in ipairs(split_tickets(last_taken)) do add_to_result(ticket) end
+elseif number > last_number + 0 then
+  local has_returns = #ARGV >= REST
+  if has_returns then put_back() end
+  has_limits = redis.call('EXISTS', limit_names) == 1
+  for _, ticket in ipairs(split_tickets(awaited)) do
+    if redis.call('ZSCORE', line, ticket) then take(ticket) end
+  end
+  take_in_order()
+  if #taken > 0 then redis.call('ZREM', line, unpack(taken)) end
+  if #taken > 0 or has_returns then remember_call() end
+end
+result[2] = redis.call('ZCARD', line)
+result[3] = #dropped
+result[4] = hurry_ms
+return result
