@@ -160,6 +160,8 @@ def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
     progress = search.progress
     if not search.query.in_values:
         yield "the values of records were not searched; to look into them, too, add: --values"
+    if not timeline.lines:
+        yield "requests and their replies are not kept, so a trace cannot find them"
     topics = format_count(progress.topic_count, "topic")
     if progress.is_finished:
         yield f"searched {format_count(progress.searched_count, 'record')} in {topics}, back to the oldest"

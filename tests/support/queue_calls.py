@@ -1,6 +1,7 @@
-"""A team with a prefix and a queue, which sends CallQueues, LockJobs and WaitForResult."""
+"""A team with a prefix and a queue, which sends CallQueues, LockJobs, WaitForResult and WaitForRequests."""
 
 import base64
+import time
 from typing import Any
 
 import orjson
@@ -8,14 +9,18 @@ import orjson
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.session import Session
 from redbroker.engine.metadata.topic import Topic
-from redbroker.features.jobs.apis import CALL_QUEUES, LOCK_JOBS, WAIT_FOR_RESULT
+from redbroker.features.jobs.apis import CALL_QUEUES, LOCK_JOBS, WAIT_FOR_REQUESTS, WAIT_FOR_RESULT
+from redbroker.features.jobs.rules.tickets import build_ticket
 from redbroker.features.jobs.storage.call_format import get_call_format
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import QuotaEntity, pack_quotas
+from redbroker.wire.record_set import join_records
+from redbroker.wire.records import Record
 from tests.support.worker import DirectWorker, a_batch, only
 
 ID = "0123456789abcdef"
+TICKET = build_ticket("normal", 0, time.time_ns() // 10**6 + 86_400_000, ID, 1)
 MEMBER_BATCH = a_batch(b'{"function":"f","arguments":{}}')
 DATA = dict.fromkeys(("add", "add_many", "schedule", "open_set"), a_batch()) | {"add_members": MEMBER_BATCH}
 ARGUMENTS = {
@@ -69,6 +74,12 @@ ARGUMENTS = {
     "count": 100,
     "token": ID,
     "outcome": "succeeded",
+    "address": ID,
+    "new": {TICKET: bytes(join_records([Record(0, 0, None, b"apple", ())], base_offset=0)[0])},
+    "replies": {TICKET: b"=1"},
+    "returned": {},
+    "hurry_ms": 0,
+    **dict.fromkeys(("ended", "asked", "awaited", "received", "full"), ()),
 }
 Call = CALL_QUEUES.request.struct("calls")
 Partition = LOCK_JOBS.request.struct("partitions")
@@ -111,6 +122,8 @@ class Team:
         known = ARGUMENTS | {"level": queue, "members": [[ID, queue, queue, 0, 0, len(data)]]}
         if call == "read_members":
             known["after"] = 0
+        if call in ("send_requests", "take_requests"):
+            known["number"] = 2 if call == "take_requests" else 1
         usual = {key: each for key, each in known.items() if key in get_call_format(call).types}
         arguments = orjson.dumps(usual | given, default=lambda each: base64.urlsafe_b64encode(each).decode())
         response = await self.worker.send(CALL_QUEUES, 0, calls=[Call(queue, call, topic.id, arguments, data)])
@@ -132,6 +145,11 @@ class Team:
             "partitions": [Partition(self.topic.id, 0)],
         }
         return await self.worker.send(LOCK_JOBS, 0, **usual | given)
+
+    async def wait_for_requests(self, address: str = "", max_wait_ms: int = 0) -> Any:
+        """The response."""
+        fields = {"queue": self.topic.name, "address": address, "max_wait_ms": max_wait_ms}
+        return await self.worker.send(WAIT_FOR_REQUESTS, 0, **fields)
 
     async def wait_for_result(self, **given: Any) -> Any:
         """The response."""

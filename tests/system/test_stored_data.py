@@ -34,7 +34,6 @@ from tests.system.stored import (
     mailing,
     outbox_marks,
     problems,
-    questions,
     repairs,
     resets,
     routes,
@@ -200,7 +199,7 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
         commands = commands_of(folder).read_bytes()
     programs = [routes, seats, limits, job_sets, job_options, skipped, weather]
     programs += [waiting_keys, job_turns, stream_waits, problems]
-    programs += [deadlines, journal, questions, declared_types]
+    programs += [deadlines, journal, declared_types]
     stored_names = [name for program in programs for name in program.STORED_NAMES]
     assert [name for name in stored_names if name not in commands] == []
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
@@ -220,7 +219,6 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     assert facts["apps"]["problems"] == problems.RESULTS
     assert facts["apps"]["deadlines"] == deadlines.RESULTS
     assert facts["apps"]["journal"] == journal.RESULTS
-    assert facts["apps"]["questions"] == questions.RESULTS
     assert facts["types"] == declared_types.RESULTS
     assert facts["labels"]
     [mark] = facts["outbox_marks"]

@@ -77,6 +77,10 @@ CALLS = [
     Call("take_final_turn", WORK, job="running_set", changes=False),
     Call("end_member", WORK, job="running_set"),
     Call("take_due_sets", WORK),
+    Call("send_requests", to_write(QUEUE) | to_read(QUEUE), changes=None),
+    Call("take_requests", WORK, changes=None),
+    Call("send_replies", WORK, changes=None),
+    Call("read_replies", to_read(QUEUE), changes=False),
 ]
 
 
@@ -131,6 +135,11 @@ async def wait_for_result(stage: Stage, team: Team) -> Outcome:
     return Outcome(not response.error_code, repr(bytes(response.value)))
 
 
+async def wait_for_requests(stage: Stage, team: Team) -> Outcome:
+    response = await team.wait_for_requests()
+    return Outcome(not response.error_code, "")
+
+
 def set_keep(api: Any, queue: str) -> Action:
     """Return the action that sets `keep` to a second, as Kafka's tools do."""
 
@@ -152,6 +161,7 @@ def list_requests() -> list[Action]:
         *(make_foreign_call(call) for call in CALLS),
         send_request("LockJobs", QUEUE, WORK, lock_jobs),
         send_request("WaitForResult", QUEUE, to_read(QUEUE), wait_for_result)._replace(changes=False),
+        send_request("WaitForRequests", QUEUE, WORK, wait_for_requests)._replace(changes=False),
         set_keep(incremental_alter_configs.API, QUEUE),
         set_keep(alter_configs.API, QUEUE),
     ]

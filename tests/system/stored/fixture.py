@@ -124,7 +124,6 @@ async def begin_apps(storage: str, folder: Path) -> None:
         await job_options.begin(storage, engine, folder)
         await waiting_keys.begin(storage)
         await job_turns.begin(storage)
-        await questions.begin(storage)
         await journal.begin(storage)
         await declared_types.begin(storage, engine)
         await depot.begin(storage, engine)

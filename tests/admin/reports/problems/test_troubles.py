@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import Connection, Producer, RedBroker, Retry
+from redbroker import Connection, Producer, RedBroker, RequestFailed, Retry
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.problem_rows import Problem
 from redbroker.admin.reports.problems import failure_shares
@@ -34,6 +34,7 @@ from redbroker.engine.reports.service_reports import (
     encode_report,
 )
 from redbroker.features.jobs.app import runner as job_runner
+from redbroker.features.jobs.rules import timeout_share
 from redbroker.security.permissions import Permission
 from tests.app.handlers.order.test_waiting_partition import Ordered, Registered
 from tests.support.command import own_process
@@ -238,14 +239,14 @@ def app(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> RedBroker:
     return RedBroker(valkey.url, service_name="shop", group_initial_rebalance_delay_ms=0)
 
 
-async def wait_for(server: Server, kind: str, is_expected: Callable[[Any], object] = bool) -> Any:
+async def wait_for(server: Server, kind: str, is_expected: Callable[[Any], object] = bool, name: str = "") -> Any:
     """Return the problem of this kind, or None, when that is as expected."""
     deadline_s = time.monotonic() + 30
     async with Connection(server.url) as connection:
         engine: Any = connection.engine
         while time.monotonic() < deadline_s:
             problems = (await load_service_map(engine, ADMIN_EXTENSIONS, ReportRequest()))["problems"]
-            problem = next((problem for problem in problems if problem["kind"] == kind), None)
+            problem = next((row for row in problems if row["kind"] == kind and name in ("", row["name"])), None)
             if is_expected(problem):
                 return problem
             await asyncio.sleep(0.1)
@@ -345,6 +346,31 @@ async def test_expired_jobs_are_listed_without_an_alarm(app: RedBroker, valkey: 
         problem = await wait_for(valkey, "dropped")
         assert (problem["name"], problem["severity"]) == ("codes", "info")
         assert "expired" in problem["effect"]
+
+
+@pytest.mark.slow
+async def test_requests_that_fail_or_time_out_are_listed_and_answers_are_not(
+    app: RedBroker, valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timeout_share, "LASTING_S", 0.0)
+    unread = app.queue("unread", value=str)
+
+    @app.queue("prices", answers=(KeyError,)).function
+    async def find_price(product: str) -> float:
+        return 1 / {"bug": 0}[product]
+
+    async with app:
+        with pytest.raises(KeyError):
+            await find_price.request("plum")
+        with pytest.raises(RequestFailed):
+            await find_price.request("bug")
+        problem = await wait_for(valkey, "dropped")
+        assert (problem["sentence"], problem["severity"]) == ("Queue prices has requests that fail", "warning")
+        assert re.search(r"ZeroDivisionError.*test_troubles.py:\d+ in find_price.* 1 request\b", problem["effect"])
+        await asyncio.gather(*(unread.request("", timeout=0.3) for _ in range(5)), return_exceptions=True)
+        problem = await wait_for(valkey, "dropped", name="unread")
+        assert "5 of 5 recent requests" in problem["effect"]
+        assert "No worker had begun it" in problem["effect"]
 
 
 def test_expired_jobs_do_not_soften_other_losses() -> None:

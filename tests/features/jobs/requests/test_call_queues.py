@@ -30,6 +30,7 @@ pytestmark = pytest.mark.slow
 CALLS = [name for name in vars(Calls) if not name.startswith("_")]
 SENDING = {"add", "add_many", "has_delayed", "register", "register_many"}
 SENDING |= {"open_set", "add_members", "close_set", "read_unsent", "mark_sent"}
+ASKING = {"send_requests", "read_replies"}
 DENIED = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 
 
@@ -50,13 +51,13 @@ async def test_a_prefix_is_enough_for_each_call_and_none_reaches_another_team(wo
 @pytest.mark.parametrize(
     ("right", "name", "allowed"),
     [
-        (Permission.WRITE_TOPIC, "shop.jobs", {*CALLS} - {"schedule", *SENDING}),
+        (Permission.WRITE_TOPIC, "shop.jobs", {*CALLS} - {"schedule", "send_requests", *SENDING}),
         (Permission.READ_TOPIC, "shop.jobs", {"create", *SENDING}),
         (Permission.READ_TOPIC, "shop.jobs.high", {"create", *SENDING}),
         (
             Permission.READ_GROUP,
             "shop.jobs",
-            {"create", "read", "find", "now_ms", "scheduled", "read_set", "read_members", *SENDING},
+            {"create", "read", "find", "now_ms", "scheduled", "read_set", "read_members", *ASKING, *SENDING},
         ),
     ],
 )

@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, RequestFailed, RequestTimeout
+from redbroker import DeliveryError, RedBroker, RequestFailed, RequestTimeout
 from redbroker.client.clock import Clock
-from redbroker.features.jobs.storage.keys import ResultKeys
 from tests.support.clusters import Cluster
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -81,8 +80,8 @@ async def services(url: str) -> AsyncIterator[Services]:
         services.may_end.set()
 
 
-def list_state_ttls_s(valkey: Server) -> list[int]:
-    return [valkey.command("TTL", key) for key in valkey.command("KEYS", ResultKeys("*", "*").result)]
+def list_ttls_s(valkey: Server) -> list[int]:
+    return [valkey.command("TTL", key) for key in valkey.command("KEYS", "*{requests:prices}*")]
 
 
 def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -101,10 +100,8 @@ async def test_replies_and_answers(services: Services, valkey: Server, caplog: p
             await services.prices.request("apple", reply=wrong_type, timeout="5s")
     assert list_warnings(caplog) == []
     await until(lambda: services.count("handled") == 5)
-    ttls_s = list_state_ttls_s(valkey)
-    assert len(ttls_s) == 5
-    assert all(0 < ttl_s <= 15 for ttl_s in ttls_s)
-    await until(lambda: not valkey.command("PUBSUB", "SHARDCHANNELS", "*:result"))
+    assert {0 < ttl_s <= 25 for ttl_s in list_ttls_s(valkey)} == {True}
+    assert valkey.command("HLEN", "rb:{requests:prices}:bodies") == 1  # the next call removes the last one
 
 
 async def test_requests_share_a_subscription(valkey: Server) -> None:
@@ -117,7 +114,7 @@ async def test_requests_share_a_subscription(valkey: Server) -> None:
         count_before = count_subscriptions()
         for _ in range(30):
             assert await services.prices.request("apple", reply=Price, timeout="5s") == Price(50)
-        assert count_subscriptions() - count_before < 15  # a slow reply needs its own
+        assert count_subscriptions() - count_before <= 1
 
 
 async def test_an_error_is_logged_and_neither_retried_nor_buried(
@@ -127,10 +124,9 @@ async def test_an_error_is_logged_and_neither_retried_nor_buried(
     with pytest.raises(RequestFailed, match="ConnectionError: the database is away"):
         await services.prices.request("bug", timeout="5s")
     [line] = list_warnings(caplog)
-    assert line.startswith("The request prices:0:0 has failed: ConnectionError")
+    assert line.startswith("A request to queue prices has failed: ConnectionError")
     assert services.count("retried") == 0
     assert not valkey.command("KEYS", "*prices.dlq:*:log")
-    assert max(list_state_ttls_s(valkey)) <= 15
 
 
 async def test_a_request_does_not_start_once_its_caller_has_given_up(services: Services, valkey: Server) -> None:
@@ -145,8 +141,8 @@ async def test_a_request_does_not_start_once_its_caller_has_given_up(services: S
     services.may_end.set()
     await services.prices.request("pear")
     assert services.asked == services.ended == ["apple", "slow", "pear"]
-    assert services.count("expired") == 1
-    assert all(0 < ttl_s <= 20 for ttl_s in list_state_ttls_s(valkey))
+    assert services.count("expired") == 2
+    assert services.count("handled") == 2
 
 
 async def test_an_error_after_the_timeout_is_still_logged(services: Services, caplog: pytest.LogCaptureFixture) -> None:
@@ -166,13 +162,9 @@ async def test_the_clocks_need_not_agree(url: str, valkey: Server, shift_ms: int
     async with services.shop:
         with pytest.raises(RequestTimeout):
             await services.prices.request("late", timeout=0.3)
-        await until(lambda: list_state_ttls_s(valkey))
-        # Without the withdrawal, as after a crash of the caller, only the time limit is left.
-        valkey.command("DEL", *valkey.command("KEYS", ResultKeys("*", "*").result))
         async with services.pricing:
             assert await services.prices.request("apple", reply=Price) == Price(50)
     assert services.asked == ["apple"]
-    assert len(list_state_ttls_s(valkey)) == 1
 
 
 async def test_an_interrupted_request_does_not_run_again(valkey: Server) -> None:
@@ -186,7 +178,6 @@ async def test_an_interrupted_request_does_not_run_again(valkey: Server) -> None
             with pytest.raises(RequestFailed, match="Its process has stopped"):
                 await asking
     assert second.asked == []
-    assert max(list_state_ttls_s(valkey)) <= 20
 
 
 async def test_the_time_limit_holds_while_redis_is_away() -> None:
@@ -205,6 +196,22 @@ async def test_the_time_limit_holds_while_redis_is_away() -> None:
                 server.cont()
             await services.prices.request("pear")
         assert services.asked == ["apple", "pear"]
+
+
+async def test_a_blocked_event_loop_does_not_blame_redis(services: Services) -> None:
+    await services.prices.request("apple")
+    loop = asyncio.get_running_loop()
+    for delay_s in (0.05, 0.21, 0.32, 0.43):
+        loop.call_later(delay_s, time.sleep, 0.15)
+    with pytest.raises(RequestTimeout, match=r"A worker has begun it|This process is very busy"):
+        await services.prices.request("slow", timeout=0.2)
+
+
+async def test_a_request_that_is_too_large_is_rejected_alone(services: Services) -> None:
+    requests = [services.prices.request(product, reply=Price) for product in ("x" * 2**21, "x" * 900_000)]
+    error, reply = await asyncio.gather(*requests, return_exceptions=True)
+    assert isinstance(error, DeliveryError) and "max.message.bytes" in str(error)
+    assert reply == Price(50)
 
 
 def test_the_time_limit_of_a_blocking_request_covers_the_start() -> None:
