@@ -23,7 +23,8 @@ assert find_api(3, JOB_APIS).name == "Metadata" and find_api(21_999, JOB_APIS) i
 assert "redbroker.features.jobs" not in sys.modules
 print(*(find_api(key, JOB_APIS).handler.__name__ for key in JOB_APIS))
 """
-    assert run_program(program).split() == ["change_queue", "call_queues", "lock_jobs", "wait_for_result", "wait_for_requests"]
+    names = ["change_queue", "call_queues", "lock_jobs", "wait_for_result", "wait_for_requests"]
+    assert run_program(program).split() == names
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ import asyncio
 import functools
 import logging
 import random
+import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, overload
@@ -591,6 +592,7 @@ class Queue[V = bytes]:
             reply_type=self.result_type(function) if reply is None else reply,
             answers=self.options.answers if target is None else target.answers,
             timeout_ms=to_ms("timeout", timeout, min_ms=1),
+            began_s=time.monotonic(),
         )
 
     def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> NewSetJob:

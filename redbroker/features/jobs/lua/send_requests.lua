@@ -30,7 +30,7 @@ local function add(tickets)
   for index, ticket in ipairs(tickets) do
     fields[2 * index - 1], fields[2 * index] = ticket, ARGV[REST + index - 1]
     positions[2 * index - 1], positions[2 * index] = position_of(ticket), ticket
-    ends[2 * index - 1], ends[2 * index] = string.sub(ticket, 15, 27), ticket
+    ends[2 * index - 1], ends[2 * index] = string.sub(ticket, -13), ticket
     last_deadline = math.max(last_deadline, deadline_of(ticket))
   end
   local keep_ms = last_deadline - now + KEPT_MS

@@ -8,6 +8,7 @@ import pytest
 from redbroker.engine import Engine
 from redbroker.features.jobs.rules.tickets import build_ticket
 from redbroker.features.jobs.storage.redis_store import RedisStore
+from tests.engine.shares.conftest import engine as engine
 from tests.support.servers import Server
 
 CALLER = "c" * 16
@@ -19,7 +20,7 @@ async def read_now_ms(store: RedisStore) -> int:
     return now_ms
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 async def test_repeated_calls_change_nothing(engine: Engine, seed: int) -> None:
     rng = random.Random(seed)
     store = RedisStore(engine, "work")

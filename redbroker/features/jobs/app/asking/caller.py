@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
@@ -55,7 +55,7 @@ NO_ERROR = "This process is very busy, or Redis is slow."
 
 @dataclass(slots=True)
 class Request:
-    """One request. Its time begins when this object is created. `ticket` is set when it is sent."""
+    """One request. `began_s` is by `time.monotonic`, and `ticket` is set when it is sent."""
 
     topic: str
     priority: Priority
@@ -65,7 +65,7 @@ class Request:
     reply_type: Any
     answers: Answers
     timeout_ms: int
-    began_s: float = field(default_factory=time.monotonic)
+    began_s: float
     ticket: str = ""
 
     @property

@@ -9,7 +9,7 @@ local function position_of(ticket)
 end
 
 local function deadline_of(ticket)
-  return string.sub(ticket, 15, 27) + 0
+  return string.sub(ticket, -13) + 0
 end
 
 -- Returns the tickets in a string that has them one after another.

@@ -32,7 +32,7 @@ async def test_requests_in_the_log_run_at_most_once(valkey: Server) -> None:
     ids = {product: new_id() for product in ("apple", "plum", "bug", "slow", "late")}
     async with build_service(), Producer(valkey.url) as producer:
         for product, job_id in ids.items():
-            deadline_ms = time.time_ns() // 10**6 + (-1 if product == "late" else 600_000)
+            deadline_ms = time.time_ns() // 10**6 + (-1_000 if product == "late" else 600_000)
             headers = {"job-id": job_id, "job-result": "600000", "rb-expires": str(deadline_ms)}
             await producer.send("prices", product, headers=headers | {"redbroker-request": ""})
         await asyncio.sleep(1)

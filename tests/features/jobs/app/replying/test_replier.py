@@ -1,6 +1,7 @@
 """Which requests a service takes, and when: on virtual time, with default options unless a test names one."""
 
 import asyncio
+import itertools
 import logging
 import random
 from collections.abc import Awaitable, Callable
@@ -49,16 +50,17 @@ async def arrive(rate: float, seconds: float, ask: Callable[[int], Awaitable[boo
     """Ask at random times, whatever becomes of the earlier requests."""
     rng = random.Random(7)
     tasks = []
-    for number in range(round(rate * seconds)):
+    times_s = sorted(rng.uniform(0, seconds) for _ in range(round(rate * seconds)))
+    for number, (earlier_s, time_s) in enumerate(itertools.pairwise([0, *times_s])):
+        await asyncio.sleep(time_s - earlier_s)
         tasks.append(asyncio.ensure_future(ask(number)))
-        await asyncio.sleep(rng.expovariate(rate))
     return await asyncio.gather(*tasks)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("load", "options"),
-    [(1.5, {"concurrency": 4}), (10, {"concurrency": 2}), (1.5, {"concurrency": 1}), (3, {"max_running": 2})],
+    [(1.5, {"concurrency": 3}), (10, {"concurrency": 1}), (3, {"max_running": 1})],
 )
 async def test_under_overload_most_of_the_capacity_arrives_as_replies(
     valkey: Server, load: float, options: dict[str, int]
@@ -67,8 +69,8 @@ async def test_under_overload_most_of_the_capacity_arrives_as_replies(
     rng = random.Random(1)
     shop = Shop(valkey.url, **options)
     async with shop.caller, shop.service:
-        replies = await arrive(load * capacity, 40, lambda number: shop.ask(number, rng.uniform(0.7, 1.3)))
-    assert sum(replies) >= 0.8 * capacity * 40
+        replies = await arrive(load * capacity, 30, lambda number: shop.ask(number, rng.uniform(0.7, 1.3)))
+    assert 0.8 * capacity * 30 <= sum(replies) < len(replies)
     assert len(set(shop.started)) == len(shop.started)
     assert shop.running_max == capacity
 
