@@ -79,7 +79,7 @@ ARGUMENTS = {
     "replies": {TICKET: b"=1"},
     "returned": {},
     "hurry_ms": 0,
-    **dict.fromkeys(("ended", "asked", "awaited", "received", "full"), ()),
+    **dict.fromkeys(("ended", "late", "awaited", "received", "full"), ()),
 }
 Call = CALL_QUEUES.request.struct("calls")
 Partition = LOCK_JOBS.request.struct("partitions")

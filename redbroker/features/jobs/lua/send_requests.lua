@@ -1,17 +1,18 @@
--- send_requests: the one call of a caller. It adds requests to the line, removes others, and says how far some are.
+-- send_requests: the one call of a caller. It adds `new` requests to the line, and removes `ended` ones.
 --
 -- `number` grows with each call of the caller, unless that is repeated. So no request is added twice, also after it
--- has run. `new`, `ended` and `asked` are tickets, one after another. REST has a body for each new one.
+-- has run. `new`, `ended` and `late` are tickets, one after another. REST has a body for each new one.
 --
 -- It also removes the requests of callers that have died, so no other task has to.
 --
--- The stage of an asked request is 'waiting' if no process has taken it, 'taken', or 'unknown' if Redis has lost it.
+-- A `late` request has timed out. Its stage is 'taken', or 'unknown' if Redis has lost it, or else 'waiting'. Then it
+-- gets an empty body, so that it never starts. It stays in line: the process that drops it learns of the overload.
 --
 -- KEYS     line bodies deadlines limit_names replies last_call
--- ARGV     number:int new ended asked
+-- ARGV     number:int new ended late
 -- REST     body
 -- RETURNS  now_ms stage...
--- USES     clock request_tickets
+-- USES     clock allow_when_full request_tickets
 
 local SWEPT_MAX = '200'
 local now = clock()
@@ -44,14 +45,18 @@ local function add(tickets)
   redis.call('SPUBLISH', line, 'new')
 end
 
-local function find_stage(ticket)
+local function time_out(ticket)
   local body = redis.call('HGET', bodies, ticket)
   if not body then return 'unknown' end
-  if body == '' or redis.call('ZSCORE', line, ticket) then return 'waiting' end -- see take_requests.lua
-  return 'taken'
+  if body == '' then return 'waiting' end
+  if not redis.call('ZSCORE', line, ticket) then return 'taken' end
+  allow_when_full(bodies)
+  redis.call('HSET', bodies, ticket, '')
+  return 'waiting'
 end
 
-if new ~= '' and number > (redis.call('GET', last_call) or 0) + 0 then
+local last_number = string.match(redis.call('GET', last_call) or '0', '^%d+') + 0
+if new ~= '' and number > last_number then
   add(split_tickets(new))
   remove(redis.call('ZRANGEBYSCORE', deadlines, '0', string.format('%d', now - KEPT_MS), 'LIMIT', '0', SWEPT_MAX))
 end
@@ -61,7 +66,7 @@ if ended ~= '' then
   redis.call('HDEL', replies, unpack(tickets))
 end
 local result = {now}
-for index, ticket in ipairs(split_tickets(asked)) do
-  result[index + 1] = find_stage(ticket)
+for index, ticket in ipairs(split_tickets(late)) do
+  result[index + 1] = time_out(ticket)
 end
 return result

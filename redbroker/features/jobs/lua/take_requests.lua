@@ -22,12 +22,12 @@ local SEEN_MORE_WITH_LIMITS = 1000
 
 local now = clock()
 local result = {now, 0, 0, hurry_ms}
-local taken, dropped = {}, {}
+local taken = {}
+local dropped_count = 0
 local taken_bytes = 0
 
-local function add_to_result(ticket)
-  local body = redis.call('HGET', bodies, ticket)
-  if not body then return end -- its caller has given up
+local function add_to_result(ticket, body)
+  if not body or body == '' then return end -- its caller has given up
   result[#result + 1] = ticket
   result[#result + 1] = body
   taken_bytes = taken_bytes + #body
@@ -47,23 +47,19 @@ local function put_back()
   keep_for(limit_names, keep_ms)
 end
 
+local function drop(ticket)
+  dropped_count = dropped_count + 1
+  hurry_ms = math.max(hurry_ms, deadline_of(ticket) - string.sub(ticket, 2, 14))
+  allow_when_full(bodies)
+  redis.call('ZREM', line, ticket)
+  if redis.call('HEXISTS', bodies, ticket) == 1 then redis.call('HSET', bodies, ticket, '') end
+end
+
 -- Drops the expired ones of the oldest requests, and returns the others.
 local function read_oldest(seen_count)
   local tickets = {}
   for _, ticket in ipairs(redis.call('ZRANGE', line, '0', string.format('%d', seen_count - 1))) do
-    if deadline_of(ticket) > now then
-      tickets[#tickets + 1] = ticket
-    else
-      dropped[#dropped + 1] = ticket
-      hurry_ms = math.max(hurry_ms, deadline_of(ticket) - string.sub(ticket, 2, 14))
-    end
-  end
-  if #dropped > 0 then
-    allow_when_full(bodies)
-    redis.call('ZREM', line, unpack(dropped))
-    for _, ticket in ipairs(dropped) do
-      if redis.call('HEXISTS', bodies, ticket) == 1 then redis.call('HSET', bodies, ticket, '') end
-    end
+    if deadline_of(ticket) > now then tickets[#tickets + 1] = ticket else drop(ticket) end
   end
   return tickets
 end
@@ -88,8 +84,13 @@ local function take(ticket)
     if is_name_taken[name] or string.find(full, ' ' .. name .. ' ', 1, true) then return false end
     is_name_taken[name] = true
   end
+  local body = redis.call('HGET', bodies, ticket)
+  if body == '' then
+    drop(ticket)
+    return false
+  end
   taken[#taken + 1] = ticket
-  add_to_result(ticket)
+  add_to_result(ticket, body)
   return true
 end
 
@@ -115,9 +116,9 @@ local function remember_call()
   redis.call('SET', last_call, ARGV[1] .. ' ' .. table.concat(taken), 'PX', string.format('%d', keep_ms))
 end
 
-local last_number, last_taken = string.match(redis.call('GET', last_call) or '0 ', '^(%d+) (.*)$')
+local last_number, last_taken = string.match(redis.call('GET', last_call) or '0', '^(%d+) ?(.*)$')
 if number == last_number + 0 then
-  for _, ticket in ipairs(split_tickets(last_taken)) do add_to_result(ticket) end
+  for _, ticket in ipairs(split_tickets(last_taken)) do add_to_result(ticket, redis.call('HGET', bodies, ticket)) end
 elseif number > last_number + 0 then
   local has_returns = #ARGV >= REST
   if has_returns then put_back() end
@@ -130,6 +131,6 @@ elseif number > last_number + 0 then
   if #taken > 0 or has_returns then remember_call() end
 end
 result[2] = redis.call('ZCARD', line)
-result[3] = #dropped
+result[3] = dropped_count
 result[4] = hurry_ms
 return result

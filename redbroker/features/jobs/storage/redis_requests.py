@@ -39,13 +39,13 @@ class RedisRequests:
         return key_slot(self._request_keys.line)
 
     async def send_requests(
-        self, address: str, number: int, new: Mapping[str, bytes], ended: Sequence[str], asked: Sequence[str]
+        self, address: str, number: int, new: Mapping[str, bytes], ended: Sequence[str], late: Sequence[str]
     ) -> tuple[int, list[Stage]]:
         keys = self._request_keys
         if new:
             await self._engine.pressure.require_memory(keys.line)
         used_keys = *keys.shared, keys.replies(address), keys.last_call(address)
-        arguments: list[Argument] = [number, "".join(new), "".join(ended), "".join(asked), *new.values()]
+        arguments: list[Argument] = [number, "".join(new), "".join(ended), "".join(late), *new.values()]
         now_ms, *stages = await self._run_at_once("send_requests", used_keys, arguments)
         return now_ms, [stage.decode() for stage in stages]
 

@@ -448,11 +448,11 @@ class Calls(Protocol):
     # --- requests: `address` names the calling process, and `number` grows with each call that is no repetition ----
 
     async def send_requests(
-        self, address: Address, number: CallNumber, new: BytesByTicket, ended: Tickets, asked: Tickets
+        self, address: Address, number: CallNumber, new: BytesByTicket, ended: Tickets, late: Tickets
     ) -> tuple[int, list[Stage]]:
         """Add the `new` requests to the line, and remove the `ended` ones with their replies.
 
-        Returns the time of Redis in ms, and how far each of the `asked` requests has come.
+        Returns the time of Redis in ms, and how far each of the `late` requests has come. These do not start any more.
         """
 
     async def take_requests(

@@ -262,7 +262,7 @@ async def test_a_handler_can_ask_unless_it_has_a_transaction(exactly_once: bool)
 
     async with app.test() as t:
         await t.send("orders", "apple")
-        assert len(await t.jobs(find_price)) == (0 if exactly_once else 1)
+        assert app.health()["queues"][0]["handled"] == (0 if exactly_once else 1)
     [outcome] = outcomes
     assert "exactly_once=True cannot wait for a reply" in str(outcome) if exactly_once else outcome == 50
 

@@ -35,11 +35,11 @@ async def test_repeated_calls_change_nothing(engine: Engine, seed: int) -> None:
             ticket = build_ticket(priority, now_ms + number, now_ms + 600_000, CALLER, number)
             known = [*line, *held[REPLIERS[0]]]
             ended = rng.sample(known, 1) if known and rng.random() < 0.3 else []
-            call = (store.send_requests, CALLER, number, {ticket: ticket.encode()}, ended, [ticket, *ended])
+            call = (store.send_requests, CALLER, number, {ticket: ticket.encode()}, ended, ended)
             withdrawn.update(ended)
             line = sorted({*line, ticket} - withdrawn)
             for _ in range(2):
-                assert (await call[0](*call[1:]))[1] == ["waiting", *("unknown" for _ in ended)]
+                assert (await call[0](*call[1:]))[1] == ["unknown"] * len(ended)
             earlier_calls.append(call)
         else:
             address = rng.choice(REPLIERS)

@@ -116,7 +116,7 @@ class Caller:
                 # A calling job lends its slot meanwhile.
                 outcome = await report_result_wait(self._queue, ticket, self._wait(link, ticket, request.left_s))
             if outcome is None and not link.is_unsent(ticket):
-                link.ask_stage(ticket)
+                link.time_out(ticket)
                 outcome = await self._wait(link, ticket, LAST_READ_S)
             is_cancelled = False
             if not isinstance(outcome, bytes):

@@ -47,7 +47,7 @@ class Link:
         self._call_count = 0
         self._unsent: dict[str, bytes] = {}  # the bodies by ticket
         self._ended: list[str] = []
-        self._asked: list[str] = []
+        self._late: list[str] = []
         self._clock_waits: list[asyncio.Future[Exception | None]] = []
         self._has_work = asyncio.Event()
         self._may_have_missed = asyncio.Event()
@@ -85,10 +85,10 @@ class Link:
         """Return whether Redis has surely not got a request."""
         return ticket in self._unsent
 
-    def ask_stage(self, ticket: str) -> None:
-        """Give a request a new outcome, which is how far it has come, unless its reply arrives before."""
+    def time_out(self, ticket: str) -> None:
+        """Keep a request from starting. Its new outcome is how far it has come, unless its reply arrives before."""
         self.outcomes[ticket] = self._loop.create_future()
-        self._asked.append(ticket)
+        self._late.append(ticket)
         self._has_work.set()
 
     def resolve(self, ticket: str, outcome: Outcome) -> None:
@@ -98,10 +98,7 @@ class Link:
             future.set_result(outcome)
 
     def end(self, ticket: str, *, withdraws: bool) -> None:
-        """Forget a request. If its caller `withdraws` it, Redis learns that at once, so that it does not start.
-
-        A request whose time is over stays in line: the replier that drops it learns that it is overloaded.
-        """
+        """Forget a request. If its caller `withdraws` it, Redis learns that at once, so that it does not start."""
         del self.outcomes[ticket]
         if self._unsent.pop(ticket, None) is None and withdraws:
             self._remove_later(ticket)
@@ -128,7 +125,7 @@ class Link:
             await self._has_work.wait()
             self._has_work.clear()
             await self._send_batch()
-            if self._unsent or self._asked or len(self._ended) >= REQUESTS_PER_CALL_MAX:
+            if self._unsent or self._late or len(self._ended) >= REQUESTS_PER_CALL_MAX:
                 self._has_work.set()
 
     async def _send_batch(self) -> None:
@@ -138,12 +135,12 @@ class Link:
         backoff = None
         while True:
             ended = self._ended[-REQUESTS_PER_CALL_MAX:]  # the last ones may be withdrawals
-            asked = self._asked[:REQUESTS_PER_CALL_MAX]
+            late = self._late[:REQUESTS_PER_CALL_MAX]
             del self._ended[-REQUESTS_PER_CALL_MAX:]
-            del self._asked[:REQUESTS_PER_CALL_MAX]
+            del self._late[:REQUESTS_PER_CALL_MAX]
             sent_s = self.clock.now_s()
             try:
-                redis_ms, stages = await self.store.send_requests(self._address, self._call_count, new, ended, asked)
+                redis_ms, stages = await self.store.send_requests(self._address, self._call_count, new, ended, late)
                 break
             except KafkaError as error:
                 self.error = error
@@ -162,7 +159,7 @@ class Link:
         self.clock.set(redis_ms, sent_s)
         if self._clock_waits:
             self._end_clock_waits(None)
-        for ticket, stage in zip(asked, stages, strict=True):
+        for ticket, stage in zip(late, stages, strict=True):
             self.resolve(ticket, stage)
 
     def _end_clock_waits(self, error: Exception | None) -> None:
