@@ -130,10 +130,10 @@ TYPED = tuple(
 )
 ASKING_CALLERS = {"lone": 1, "32": 32}
 ASKING = (
-    Measure("asking_lone", "a lone `request`, p50", "ms", 2, ratio_at_most=2, baseline="nats"),
+    Measure("asking_lone", "a lone `request`, p50", "ms", 2, ratio_at_most=1, baseline="nats"),
     Measure("asking_lone_job", "a lone job and its result, p50", "ms", 2),
     Measure("asking_lone_ratio", "a lone `request`, compared with the job", "of its time", 2, at_most=0.67),
-    Measure("asking_32", "32 callers: `request`, p50", "ms", 2, ratio_at_most=2, baseline="nats"),
+    Measure("asking_32", "32 callers: `request`, p50", "ms", 2, ratio_at_most=0.5, baseline="nats"),
     Measure("asking_32_job", "32 callers: a job and its result, p50", "ms", 2),
     Measure("asking_32_ratio", "32 callers: `request`, compared with the job", "of its time", 2, at_most=0.67),
 )
