@@ -225,6 +225,9 @@ ENDLESS_LOOPS = {
     "features/jobs/app/locks.py": "renew_regularly soften_regularly",
     "features/jobs/app/membership.py": "run",
     "features/jobs/app/queue.py": "keep_schedules",
+    "features/jobs/app/replying/replier.py": "poll",
+    "features/jobs/app/replying/reply_sender.py": "run",
+    "features/jobs/remote/store.py": "watch_requests",
     "features/jobs/app/scheduler.py": "_send_whenever_due",
     "features/jobs/app/sets/keeper.py": "run",
     "features/streams/app/runner.py": """_read_records _run_task _follow_upstream _watch_silence _keep_topics

@@ -12,7 +12,7 @@ from redbroker.engine.reports.activity import CLUSTER_LIMITS, LIMITS
 from redbroker.engine.rules import classic_types, consumer_group, transaction
 from redbroker.features.jobs.rules.records import RESERVED_HEADERS
 from redbroker.features.jobs.storage.job_sets import StoredSet
-from redbroker.features.jobs.storage.keys import ResultKeys
+from redbroker.features.jobs.storage.keys import RequestKeys, ResultKeys
 from redbroker.features.streams.storage.keys import TaskKeys
 from redbroker.features.tier.keys import answers_channel
 from tests.support.lua_files import list_lua_files
@@ -42,6 +42,8 @@ def storage() -> Iterator[str]:
     names += task.clock_timers("STORE"), answers_channel("rb", "PROCESS"), keys.copies_key(), keys.copies_key(0)
     for name_key in task.emptied, task.absent, task.initial, task.replaced, task.replaced_timers:
         names.append(name_key("STORE"))
+    requests = RequestKeys("rb", "QUEUE")
+    names += *requests.shared, requests.replies("ADDRESS"), requests.last_call("ADDRESS")
     names += group.activity(*LIMITS)
     names += (name for part in CLUSTER_LIMITS for name in meta.activity(part))
     yield from (f"key {name.decode()}" for name in names)

@@ -15,13 +15,14 @@ from redbroker.features.jobs.app.result_waits import IN_LENT_SLOT
 from redbroker.features.jobs.app.start_rule import HOLD_S_MAX, Facts, GiveBack, Keep, Slot, decide
 
 if TYPE_CHECKING:
-    from redbroker.features.jobs.app.held_jobs import HeldJobs, Work
+    from redbroker.features.jobs.app.held_jobs import HeldJobs
     from redbroker.features.jobs.app.job_processor import JobProcessor
     from redbroker.features.jobs.app.lending.awaited_jobs import AwaitedJobs
     from redbroker.features.jobs.app.lending.lent_slots import LentSlots
     from redbroker.features.jobs.app.lending.search_pace import SearchPace
     from redbroker.features.jobs.app.limits.limiter import Limiter
     from redbroker.features.jobs.app.outages.job_outages import JobOutages
+    from redbroker.features.jobs.app.work import Work
 
 RESTING_MAX = 1_000_000
 """So many jobs of a partition can wait for an outage before they hold up newer ones."""

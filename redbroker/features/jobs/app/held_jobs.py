@@ -7,21 +7,8 @@ from typing import TYPE_CHECKING
 from redbroker.base.background import TaskSet
 
 if TYPE_CHECKING:
-    from redbroker.client.types import ConsumerRecord
     from redbroker.features.jobs.app.locked_partition import LockedJob
-
-
-class Work:
-    """A job or a request: what needs a slot. `task` runs it, since `since_s` by the event loop."""
-
-    __slots__ = ("record", "since_s", "task")
-
-    record: ConsumerRecord
-    since_s: float
-    task: asyncio.Task[None] | None
-
-    async def confirm_lock(self) -> None:
-        """Make sure that no other process has it by now. Only a job has a lock that can end."""
+    from redbroker.features.jobs.app.work import Work
 
 
 class HeldJobs:

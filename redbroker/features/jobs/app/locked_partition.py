@@ -19,7 +19,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.engine.shares.shares import Acknowledgement
-from redbroker.features.jobs.app.held_jobs import Work
+from redbroker.features.jobs.app.work import Work
 
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock

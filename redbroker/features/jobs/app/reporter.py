@@ -25,7 +25,7 @@ from redbroker.features.jobs.storage.limits import NO_LIMIT, Limit
 
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
-    from redbroker.features.jobs.app.held_jobs import Work
+    from redbroker.features.jobs.app.work import Work
     from redbroker.features.jobs.storage.store import QueueStore
 
 log = logging.getLogger(__name__)

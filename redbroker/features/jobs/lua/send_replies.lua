@@ -5,6 +5,7 @@
 -- KEYS     replies
 -- ARGV     keep_ms:int
 -- REST     ticket reply
+-- RETURNS  done
 -- USES     allow_when_full request_tickets
 
 local MESSAGE_BYTES_MAX = 65536
@@ -24,3 +25,4 @@ allow_when_full(replies) -- no new request is accepted then, and their callers r
 redis.call('HSET', replies, unpack(ARGV, REST))
 keep_for(replies, keep_ms + KEPT_MS)
 redis.call('SPUBLISH', replies, table.concat(parts))
+return 1

@@ -1,4 +1,4 @@
--- send_requests: the one call of a caller. It adds `new` requests to the line, and removes `ended` ones.
+-- send_requests: adds the `new` requests of a caller to the line, and removes its `ended` ones.
 --
 -- `number` grows with each call of the caller, unless that is repeated. So no request is added twice, also after it
 -- has run. `new`, `ended` and `late` are tickets, one after another. REST has a body for each new one.
@@ -9,7 +9,7 @@
 -- gets an empty body, so that it never starts. It stays in line: the process that drops it learns of the overload.
 --
 -- KEYS     line bodies deadlines limit_names replies last_call
--- ARGV     number:int new ended late
+-- ARGV     number new ended late
 -- REST     body
 -- RETURNS  now_ms stage...
 -- USES     clock allow_when_full request_tickets
@@ -35,7 +35,7 @@ local function add(tickets)
     last_deadline = math.max(last_deadline, deadline_of(ticket))
   end
   local keep_ms = last_deadline - now + KEPT_MS
-  redis.call('SET', last_call, ARGV[1], 'PX', string.format('%d', keep_ms))
+  redis.call('SET', last_call, number, 'PX', string.format('%d', keep_ms))
   redis.call('HSET', bodies, unpack(fields))
   redis.call('ZADD', line, unpack(positions))
   redis.call('ZADD', deadlines, unpack(ends))
@@ -56,7 +56,7 @@ local function time_out(ticket)
 end
 
 local last_number = string.match(redis.call('GET', last_call) or '0', '^%d+') + 0
-if new ~= '' and number > last_number then
+if new ~= '' and number + 0 > last_number then
   add(split_tickets(new))
   remove(redis.call('ZRANGEBYSCORE', deadlines, '0', string.format('%d', now - KEPT_MS), 'LIMIT', '0', SWEPT_MAX))
 end

@@ -7,11 +7,11 @@
 --
 -- `awaited` are tickets, one after another. These requests are taken besides the `count`, if they wait.
 --
--- REST has the requests that go back because of a limit, with its name. Of those with one name, a call gets only one,
--- and none if the name is among `full`, each between spaces. So they do not keep other requests from starting.
+-- The further arguments put back requests that a limit has refused. Of those with one `limit_name`, a call gets
+-- only one, and none if the name is among `full`, each between spaces. So they do not hold up other requests.
 --
 -- KEYS     line bodies deadlines limit_names last_call
--- ARGV     number:int count:int hurry_ms:int awaited full
+-- ARGV     number count:int hurry_ms:int awaited full
 -- REST     ticket limit_name
 -- RETURNS  now_ms waiting_count dropped_count hurry_ms ticket_and_body...
 -- USES     clock allow_when_full request_tickets
@@ -113,13 +113,13 @@ end
 local function remember_call()
   local keep_ms = redis.call('TTL', deadlines) * 1000 + KEPT_MS
   allow_when_full(bodies)
-  redis.call('SET', last_call, ARGV[1] .. ' ' .. table.concat(taken), 'PX', string.format('%d', keep_ms))
+  redis.call('SET', last_call, number .. ' ' .. table.concat(taken), 'PX', string.format('%d', keep_ms))
 end
 
 local last_number, last_taken = string.match(redis.call('GET', last_call) or '0', '^(%d+) ?(.*)$')
-if number == last_number + 0 then
+if number == last_number then
   for _, ticket in ipairs(split_tickets(last_taken)) do add_to_result(ticket, redis.call('HGET', bodies, ticket)) end
-elseif number > last_number + 0 then
+elseif number + 0 > last_number + 0 then
   local has_returns = #ARGV >= REST
   if has_returns then put_back() end
   has_limits = redis.call('EXISTS', limit_names) == 1

@@ -18,8 +18,8 @@ from redbroker.features.jobs.requests.permissions import (
     READER_PERMISSIONS,
     require_queue_permissions,
 )
-from redbroker.features.jobs.rules.tickets import ADDRESS_PATTERN
 from redbroker.features.jobs.storage.keys import RequestKeys
+from redbroker.features.jobs.storage.store import ADDRESS_PATTERN
 
 
 @WAIT_FOR_REQUESTS

@@ -9,11 +9,8 @@ The address is that of the calling process. `lua/lib/request_tickets.lua` reads 
 """
 
 import os
-from typing import Literal
 
 TICKET_LENGTH = 59
-TICKET_PATTERN = "^[123][0-9]{13}[0-9a-f]{32}[0-9]{13}$"
-ADDRESS_PATTERN = "^[0-9a-f]{16}$"
 
 PRIORITY = 0
 SENT_MS = slice(1, 14)
@@ -22,9 +19,6 @@ ID = slice(14, 46)
 DEADLINE_MS = slice(46, TICKET_LENGTH)
 """Where a ticket has its parts."""
 PRIORITY_DIGITS = {"high": "1", "normal": "2", "low": "3"}
-
-Stage = Literal["waiting", "taken", "unknown"]
-"""How far a request has come. It is "waiting" until a process takes it, also after its time."""
 
 
 def create_address() -> str:

@@ -21,7 +21,7 @@ from redbroker.features.jobs.storage.store import REQUESTS_PER_CALL_MAX, TakenRe
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.storage import Argument, PendingReply
-    from redbroker.features.jobs.rules.tickets import Stage
+    from redbroker.features.jobs.storage.store import Stage
 
 
 class RedisRequests:

@@ -16,7 +16,6 @@ from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.features.jobs.rules.key_names import KEY_NAME_PATTERN, LINE_PATTERN
 from redbroker.features.jobs.rules.records import JobDelivery
-from redbroker.features.jobs.rules.tickets import ADDRESS_PATTERN, TICKET_PATTERN, Stage
 from redbroker.features.jobs.storage.job_sets import (
     DISCARD,
     MemberOutcome,
@@ -87,9 +86,13 @@ HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)]
 TopicName = Annotated[str, Field(pattern=r"^[a-zA-Z0-9._-]{1,249}$")]
 NewMember = tuple[Id, TopicName, TopicName, Ms, Ms, Annotated[int, Field(ge=0)]]
 """The fields of a `SetMember` from `token` to `delay_ms`, and the size of its batch."""
+ADDRESS_PATTERN = "^[0-9a-f]{16}$"
 Address = Annotated[str, Field(pattern=ADDRESS_PATTERN)]
 CallNumber = Annotated[int, Field(ge=1, le=2**53)]
-Ticket = Annotated[str, Field(pattern=TICKET_PATTERN)]
+Stage = Literal["waiting", "taken", "unknown"]
+"""How far a request has come. It is "waiting" until a process takes it, also after its time."""
+Ticket = Annotated[str, Field(pattern="^[123][0-9]{13}[0-9a-f]{32}[0-9]{13}$")]
+"""See `rules/tickets.py`."""
 Tickets = Annotated[list[Ticket], Field(max_length=REQUESTS_PER_CALL_MAX, fail_fast=True)]
 BytesByTicket = Annotated[dict[Ticket, bytes], Field(max_length=REQUESTS_PER_CALL_MAX)]
 LimitName = Annotated[str, Field(pattern="^[0-9a-f]{8}$")]

@@ -6,15 +6,17 @@ messages. Redis also keeps them, and they are read whenever a message may be mis
 
 import asyncio
 import contextvars
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.app.sending.app_loop import StoppedError
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import keep_running
 from redbroker.features.jobs.app.asking.redis_clock import RedisClock
 from redbroker.features.jobs.app.stores import create_queue_store
-from redbroker.features.jobs.rules.tickets import TICKET_LENGTH, Stage, build_ticket, create_address
-from redbroker.features.jobs.storage.store import REQUESTS_PER_CALL_MAX, pop_batch
+from redbroker.features.jobs.rules.tickets import TICKET_LENGTH, build_ticket, create_address
+from redbroker.features.jobs.storage.store import REQUESTS_PER_CALL_MAX, Stage, pop_batch
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -41,6 +43,7 @@ class Link:
         """That of the last call, if it has failed."""
         self.outcomes: dict[str, asyncio.Future[Outcome]] = {}
         """By ticket, for each request whose caller waits."""
+        self._queue = queue
         self._loop = asyncio.get_running_loop()
         self._address = create_address()
         self._request_count = 0
@@ -110,9 +113,9 @@ class Link:
         """Send and receive until the app stops. Then end the waits of all callers."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._send_regularly())
-                tasks.create_task(self._read_missed_replies())
-                tasks.create_task(self.store.watch_requests(self._address, self._receive, self._needs_messages))
+                watch = partial(self.store.watch_requests, self._address, self._receive, self._needs_messages)
+                for step in (self._send_when_needed, self._read_missed_replies, watch):
+                    tasks.create_task(keep_running(f"The requests to queue {self._queue}", step))
         finally:
             if self._read_timer is not None:
                 self._read_timer.cancel()
@@ -120,13 +123,12 @@ class Link:
                 self.resolve(ticket, StoppedError())
             self._end_clock_waits(StoppedError())
 
-    async def _send_regularly(self) -> None:
-        while True:
-            await self._has_work.wait()
-            self._has_work.clear()
-            await self._send_batch()
-            if self._unsent or self._late or len(self._ended) >= REQUESTS_PER_CALL_MAX:
-                self._has_work.set()
+    async def _send_when_needed(self) -> None:
+        await self._has_work.wait()
+        self._has_work.clear()
+        await self._send_batch()
+        if self._unsent or self._late or len(self._ended) >= REQUESTS_PER_CALL_MAX:
+            self._has_work.set()
 
     async def _send_batch(self) -> None:
         """Make the next call, and repeat it with the same number while callers wait for it."""
@@ -190,18 +192,20 @@ class Link:
         self._remove_later(ticket)
 
     async def _read_missed_replies(self) -> None:
-        while True:
-            self._needs_messages.set()
-            await self._may_have_missed.wait()
-            self._may_have_missed.clear()
-            try:
-                replies = await self.store.read_replies(self._address, [])
-                while replies:
-                    for ticket, reply in replies.items():
-                        self._accept(ticket, reply)
-                    replies = await self.store.read_replies(self._address, list(replies))
-            except KafkaError:  # `_read_if_waiting` repeats it at the latest
-                await asyncio.sleep(BACKOFF_S_MAX)
+        """Wait until a message may be missing, and read all replies."""
+        self._needs_messages.set()
+        await self._may_have_missed.wait()
+        self._may_have_missed.clear()
+        try:
+            replies = await self.store.read_replies(self._address, [])
+            while replies:
+                for ticket, reply in replies.items():
+                    self._accept(ticket, reply)
+                replies = await self.store.read_replies(self._address, list(replies))
+        except KafkaError:
+            await asyncio.sleep(BACKOFF_S_MAX)
+            if self.outcomes:
+                self._may_have_missed.set()
 
     def _set_read_timer(self) -> None:
         self._read_timer = self._loop.call_later(READ_INTERVAL_S, self._read_if_waiting, context=self._context)

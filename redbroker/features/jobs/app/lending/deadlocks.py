@@ -20,9 +20,9 @@ from redbroker.features.jobs.storage.origin import Origin
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
-    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.lending.lent_slots import LentSlots
     from redbroker.features.jobs.app.options import QueueOptions
+    from redbroker.features.jobs.app.work import Work
     from redbroker.features.jobs.app.worker import Worker
 
 log = logging.getLogger(__name__)

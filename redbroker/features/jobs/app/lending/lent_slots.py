@@ -31,9 +31,9 @@ from redbroker.features.jobs.rules.set_ids import read_set_header
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Counts
     from redbroker.client.types import ConsumerRecord
-    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.options import QueueOptions
     from redbroker.features.jobs.app.result_waits import WaitEvent
+    from redbroker.features.jobs.app.work import Work
     from redbroker.features.jobs.app.worker import Worker
 
 log = logging.getLogger(__name__)

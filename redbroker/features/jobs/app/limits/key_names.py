@@ -19,8 +19,8 @@ from redbroker.features.jobs.storage.limits import WHOLE_QUEUE, Limit
 if TYPE_CHECKING:
     from redbroker.app.retries import Retry
     from redbroker.client.types import ConsumerRecord
-    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.limits.job_keys import KeyTemplate
+    from redbroker.features.jobs.app.work import Work
 
 NO_LINE = ""
 

@@ -40,10 +40,10 @@ from redbroker.features.jobs.storage.store import PERMITS_PER_CALL_MAX
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
-    from redbroker.features.jobs.app.held_jobs import Work
     from redbroker.features.jobs.app.limits.last_permits import RenewPermits
     from redbroker.features.jobs.app.membership import ShareMembership
     from redbroker.features.jobs.app.options import QueueOptions
+    from redbroker.features.jobs.app.work import Work
     from redbroker.features.jobs.storage.store import HeldLimit, QueueStore
 
 log = logging.getLogger(__name__)

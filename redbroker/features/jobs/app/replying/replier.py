@@ -25,11 +25,11 @@ from redbroker.base.troubles import Line
 from redbroker.client.types import ConsumerRecord
 from redbroker.features.jobs.app.asking.link import BACKOFF_S, BACKOFF_S_MAX
 from redbroker.features.jobs.app.failed_calls import note_failed_call
-from redbroker.features.jobs.app.held_jobs import Work
 from redbroker.features.jobs.app.job_results import encode_error
 from redbroker.features.jobs.app.membership import PERMISSION_DENIED_CODES
 from redbroker.features.jobs.app.replying.reply_sender import ReplySender
 from redbroker.features.jobs.app.result_waits import IN_LENT_SLOT, ON_RESULT_WAIT
+from redbroker.features.jobs.app.work import Work
 from redbroker.features.jobs.rules.records import ID_HEADER, NO_OFFSET, RESULT_HEADER
 from redbroker.features.jobs.rules.tickets import DEADLINE_MS, ID, PRIORITY, SENT_MS, TICKET_LENGTH, create_address
 from redbroker.features.jobs.storage.store import FULL_LIMITS_MAX, REQUESTS_PER_CALL_MAX, TakenRequests
