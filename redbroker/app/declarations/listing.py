@@ -155,7 +155,7 @@ def _explain_missing_shape(topic: TypedTopic[Any, Any]) -> str:
 
 def _find_tags(topic: TypedTopic[Any, Any]) -> Tagging:
     """Return how the events of a topic name their type. That is slow: it builds the JSON Schemas of all of them."""
-    members = [member for member in members_of(topic.value_type, with_aliases=True) if member is not NoneType]
+    members = [member for member in members_of(topic.value_type) if member is not NoneType]
     if _explain_missing_shape(topic) or not members:
         return Tagging("", {})
     try:

@@ -119,13 +119,8 @@ def _is_class_of_its_values(cls: Any) -> bool:
     return cls.__module__ == "builtins" or fields_of(cls) is not None
 
 
-def members_of(data_type: Any, with_aliases: bool = False) -> list[Any]:
-    """Return the members of a union, or a list with the type itself, without `Annotated` and `NewType`.
-
-    `with_aliases` also resolves aliases such as `type A = B | C`.
-    """
-    if with_aliases:
-        data_type = resolve_aliases(data_type)
+def members_of(data_type: Any) -> list[Any]:
+    """Return the members of a union, or a list with the type itself, without `Annotated` and `NewType`."""
     if isinstance(data_type, NewType):
         return members_of(data_type.__supertype__)
     if get_origin(data_type) is Annotated:

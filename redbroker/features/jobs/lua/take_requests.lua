@@ -13,7 +13,7 @@
 -- KEYS     line bodies deadlines limit_names last_call
 -- ARGV     number count:int hurry_ms:int awaited full
 -- REST     ticket limit_name
--- RETURNS  now_ms waiting_count dropped_count hurry_ms ticket_and_body...
+-- RETURNS  now_ms waiting_count dropped_count hurry_ms tickets_and_bodies
 -- USES     clock allow_when_full request_tickets
 
 local BYTES_MAX = 1048576
@@ -21,7 +21,7 @@ local SEEN_MORE = 50 -- so many requests more than `count` are looked at
 local SEEN_MORE_WITH_LIMITS = 1000
 
 local now = clock()
-local result = {now, 0, 0, hurry_ms}
+local result = {}
 local taken = {}
 local dropped_count = 0
 local taken_bytes = 0
@@ -130,7 +130,4 @@ elseif number + 0 > last_number + 0 then
   if #taken > 0 then redis.call('ZREM', line, unpack(taken)) end
   if #taken > 0 or has_returns then remember_call() end
 end
-result[2] = redis.call('ZCARD', line)
-result[3] = dropped_count
-result[4] = hurry_ms
-return result
+return {now, redis.call('ZCARD', line), dropped_count, hurry_ms, result}

@@ -68,8 +68,8 @@ class RedisRequests:
         for ticket_and_name in returned.items():
             arguments += ticket_and_name
         reply = await self._run_at_once("take_requests", (*keys.shared, keys.last_call(address)), arguments)
-        now_ms, waiting_count, dropped_count, hurry_ms = count_reply(reply)[:4]
-        return TakenRequests(now_ms, waiting_count, dropped_count, hurry_ms, bodies=parse_hash(reply[4:]))
+        now_ms, waiting_count, dropped_count, hurry_ms, bodies = reply
+        return TakenRequests(now_ms, waiting_count, dropped_count, hurry_ms, bodies=parse_hash(count_reply(bodies)))
 
     async def send_replies(self, address: str, replies: Mapping[str, bytes], keep_ms: int) -> None:
         arguments: list[Argument] = [keep_ms]
