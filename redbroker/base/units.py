@@ -7,6 +7,7 @@ The standard library has none. pydantic's `timedelta` rejects `30s`, `15m`, `12h
 
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 
 TIME_EXAMPLES = "30s, 15m, 12h, 7d or 2w"
 SIZE_EXAMPLES = "500kB, 64MiB or 1.5GB"
@@ -61,6 +62,7 @@ def parse_time_ms(string: str) -> int | None:
     return None if ms is None else round(ms)
 
 
+@lru_cache(maxsize=256)  # each request has a `timeout`
 def parse_exact_ms(string: str) -> float | None:
     """Parse a time such as `1.5ms` to milliseconds, without rounding. Return None if it is not a time with a unit."""
     return _parse_amount(string, MS_BY_UNIT)

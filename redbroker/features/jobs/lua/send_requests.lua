@@ -39,9 +39,12 @@ local function add(tickets)
   redis.call('HSET', bodies, unpack(fields))
   redis.call('ZADD', line, unpack(positions))
   redis.call('ZADD', deadlines, unpack(ends))
-  keep_for(bodies, keep_ms)
-  keep_for(line, keep_ms)
-  keep_for(deadlines, keep_ms)
+  local ttl_ms = redis.call('TTL', deadlines) * 1000
+  if ttl_ms < keep_ms then
+    ttl_ms = keep_ms + KEPT_MS
+    for _, key in ipairs({bodies, deadlines, limit_names}) do redis.call('PEXPIRE', key, string.format('%d', ttl_ms)) end
+  end
+  redis.call('PEXPIRE', line, string.format('%d', ttl_ms)) -- it is gone whenever it is empty
   redis.call('SPUBLISH', line, 'new')
 end
 
@@ -56,8 +59,8 @@ local function time_out(ticket)
 end
 
 local last_number = string.match(redis.call('GET', last_call) or '0', '^%d+') + 0
-if new ~= '' and number + 0 > last_number then
-  add(split_tickets(new))
+if new ~= '' and number + 0 > last_number then add(split_tickets(new)) end
+if ended ~= '' or late ~= '' or last_number == 0 then -- most calls are spared this
   remove(redis.call('ZRANGEBYSCORE', deadlines, '0', string.format('%d', now - KEPT_MS), 'LIMIT', '0', SWEPT_MAX))
 end
 if ended ~= '' then

@@ -111,9 +111,11 @@ local function take_in_order()
 end
 
 local function remember_call()
-  local keep_ms = redis.call('TTL', deadlines) * 1000 + KEPT_MS
-  allow_when_full(bodies)
-  redis.call('SET', last_call, number .. ' ' .. table.concat(taken), 'PX', string.format('%d', keep_ms))
+  local last_deadline = now
+  for _, ticket in ipairs(taken) do last_deadline = math.max(last_deadline, deadline_of(ticket)) end
+  for index = REST, #ARGV, 2 do last_deadline = math.max(last_deadline, deadline_of(ARGV[index])) end
+  local keep_ms = string.format('%d', last_deadline - now + KEPT_MS)
+  redis.call('SET', last_call, number .. ' ' .. table.concat(taken), 'PX', keep_ms)
 end
 
 local last_number, last_taken = string.match(redis.call('GET', last_call) or '0', '^(%d+) ?(.*)$')

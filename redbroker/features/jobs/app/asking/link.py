@@ -25,6 +25,7 @@ BACKOFF_S = 0.02
 BACKOFF_S_MAX = 0.25
 READ_INTERVAL_S = 1.0
 """While requests wait, their replies are also read at this interval: a cut connection may be unnoticed."""
+ENDED_BATCH = 50
 ENDED_MAX = 10_000
 """Further requests are not removed by this process, but after their time."""
 
@@ -50,12 +51,13 @@ class Link:
         self._call_count = 0
         self._unsent: dict[str, bytes] = {}  # the bodies by ticket
         self._ended: list[str] = []
+        self._must_remove = False
         self._late: list[str] = []
         self._clock_waits: list[asyncio.Future[Exception | None]] = []
         self._has_work = asyncio.Event()
         self._may_have_missed = asyncio.Event()
         self._needs_messages = asyncio.Event()
-        self._read_timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         # It must not belong to the handler that has made the first request.
         self._context = contextvars.Context()
         self._task = self._context.run(sender.calls.start_call, self._run())
@@ -80,8 +82,8 @@ class Link:
         self.outcomes[ticket] = self._loop.create_future()
         self._unsent[ticket] = body
         self._has_work.set()
-        if self._read_timer is None:
-            self._set_read_timer()
+        if self._timer is None:
+            self._set_timer()
         return ticket
 
     def is_unsent(self, ticket: str) -> bool:
@@ -105,7 +107,7 @@ class Link:
         del self.outcomes[ticket]
         if self._unsent.pop(ticket, None) is None and withdraws:
             self._remove_later(ticket)
-            self._has_work.set()
+            self._remove_now()
 
     # --- in the background ---------------------------------------------------------------------------------------
 
@@ -117,8 +119,8 @@ class Link:
                 for step in (self._send_when_needed, self._read_missed_replies, watch):
                     tasks.create_task(keep_running(f"The requests to queue {self._queue}", step))
         finally:
-            if self._read_timer is not None:
-                self._read_timer.cancel()
+            if self._timer is not None:
+                self._timer.cancel()
             for ticket in self.outcomes:
                 self.resolve(ticket, StoppedError())
             self._end_clock_waits(StoppedError())
@@ -127,7 +129,7 @@ class Link:
         await self._has_work.wait()
         self._has_work.clear()
         await self._send_batch()
-        if self._unsent or self._late or len(self._ended) >= REQUESTS_PER_CALL_MAX:
+        if self._unsent or self._late or self._must_remove or len(self._ended) >= REQUESTS_PER_CALL_MAX:
             self._has_work.set()
 
     async def _send_batch(self) -> None:
@@ -136,9 +138,8 @@ class Link:
         new = pop_batch(self._unsent)
         backoff = None
         while True:
-            ended = self._ended[-REQUESTS_PER_CALL_MAX:]  # the last ones may be withdrawals
+            ended = self._pop_ended()
             late = self._late[:REQUESTS_PER_CALL_MAX]
-            del self._ended[-REQUESTS_PER_CALL_MAX:]
             del self._late[:REQUESTS_PER_CALL_MAX]
             sent_s = self.clock.now_s()
             try:
@@ -152,10 +153,12 @@ class Link:
                     self._end_clock_waits(error)
                     return
             self._ended += ended
+            self._must_remove = bool(self._ended)
             backoff = backoff or Backoff(BACKOFF_S, BACKOFF_S_MAX)
             await backoff.sleep()
             new = {ticket: body for ticket, body in new.items() if ticket in self.outcomes}
             if not self.outcomes and all(wait.done() for wait in self._clock_waits):
+                self._must_remove = False
                 return
         self.error = None
         self.clock.set(redis_ms, sent_s)
@@ -164,6 +167,15 @@ class Link:
         for ticket, stage in zip(late, stages, strict=True):
             self.resolve(ticket, stage)
 
+    def _pop_ended(self) -> list[str]:
+        """Return the requests that the next call removes. They are collected, so that most calls have less to do."""
+        if not self._must_remove and len(self._ended) < ENDED_BATCH:
+            return []
+        ended = self._ended[-REQUESTS_PER_CALL_MAX:]  # the last ones may be withdrawals
+        del self._ended[-REQUESTS_PER_CALL_MAX:]
+        self._must_remove &= bool(self._ended)
+        return ended
+
     def _end_clock_waits(self, error: Exception | None) -> None:
         for wait in self._clock_waits:
             if not wait.done():
@@ -171,9 +183,14 @@ class Link:
         self._clock_waits.clear()
 
     def _remove_later(self, ticket: str) -> None:
-        """Let the next call remove a request and its reply from Redis."""
+        """Let a later call remove a request and its reply from Redis."""
         if len(self._ended) < ENDED_MAX:
             self._ended.append(ticket)
+
+    def _remove_now(self) -> None:
+        if self._ended:
+            self._must_remove = True
+            self._has_work.set()
 
     def _receive(self, message: bytes) -> None:
         """Pass on the replies in a message of `send_replies.lua`. An empty one says that there may be some to read."""
@@ -207,12 +224,13 @@ class Link:
             if self.outcomes:
                 self._may_have_missed.set()
 
-    def _set_read_timer(self) -> None:
-        self._read_timer = self._loop.call_later(READ_INTERVAL_S, self._read_if_waiting, context=self._context)
+    def _set_timer(self) -> None:
+        self._timer = self._loop.call_later(READ_INTERVAL_S, self._on_timer, context=self._context)
 
-    def _read_if_waiting(self) -> None:
-        """Read the replies if requests wait. Without any, let the next request set the timer again."""
-        self._read_timer = None
+    def _on_timer(self) -> None:
+        """Remove the ended requests. If others wait, read their replies, and set the timer again."""
+        self._timer = None
+        self._remove_now()
         if self.outcomes:
             self._may_have_missed.set()
-            self._set_read_timer()
+            self._set_timer()
