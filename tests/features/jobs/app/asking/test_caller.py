@@ -101,7 +101,7 @@ async def test_replies_and_answers(services: Services, valkey: Server, caplog: p
     assert list_warnings(caplog) == []
     await until(lambda: services.count("handled") == 5)
     assert {0 < ttl_s <= 40 for ttl_s in list_ttls_s(valkey)} == {True}
-    assert valkey.command("HLEN", "rb:{requests:prices}:bodies") == 1  # the next call removes the last one
+    await until(lambda: not valkey.command("KEYS", "*{requests:prices}:[br]*"))  # neither bodies nor replies
 
 
 async def test_requests_share_a_subscription(valkey: Server) -> None:
