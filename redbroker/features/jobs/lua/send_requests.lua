@@ -42,7 +42,9 @@ local function add(tickets)
   local ttl_ms = redis.call('TTL', deadlines) * 1000
   if ttl_ms < keep_ms then
     ttl_ms = keep_ms + KEPT_MS
-    for _, key in ipairs({bodies, deadlines, limit_names}) do redis.call('PEXPIRE', key, string.format('%d', ttl_ms)) end
+    for _, key in ipairs({bodies, deadlines, limit_names}) do
+      redis.call('PEXPIRE', key, string.format('%d', ttl_ms))
+    end
   end
   redis.call('PEXPIRE', line, string.format('%d', ttl_ms)) -- it is gone whenever it is empty
   redis.call('SPUBLISH', line, 'new')
