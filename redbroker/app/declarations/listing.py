@@ -3,7 +3,9 @@
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import NoneType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NewType, Union, get_args, get_origin
+
+from pydantic import Discriminator, Tag
 
 from redbroker.app.declarations.parts import Part, declare_key, explain_encoding
 from redbroker.app.shapes.describe import describe_read, describe_written
@@ -125,17 +127,36 @@ def _declare_members(
 
 def declare_type(role: Role, topic: TypedTopic[Any, Any], *, group: str = "", member: Any = None) -> Declaration:
     """Return the declaration for all values of a topic, or for one `member` of its union."""
-    value_type = topic.value_type if member is None else member
+    value_type = topic.value_type if member is None else _keep_hooks(member, topic.value_type)
     reason = _explain_missing_shape(topic)
     return Declaration(
         role=role,
         topic=topic.name,
         group=group,
-        name=format_type(value_type),
+        name=format_type(topic.value_type if member is None else member),
         shape=None if reason else describe(role, value_type),
         reason=reason,
         parts=(declare_key(topic, writes=role == "send"),),
     )
+
+
+def _keep_hooks(member: Any, union: Any) -> Any:
+    """Return a member of a union with the validators and serializers that `Annotated` puts around it there."""
+    if isinstance(union, NewType):
+        return _keep_hooks(member, union.__supertype__)
+    if get_origin(union) is Union:
+        return _keep_hooks(member, next(part for part in get_args(union) if member in members_of(part)))
+    if get_origin(union) is not Annotated:
+        return member
+    inner_type, *metadata = get_args(union)
+    hooks = [item for item in metadata if _is_hook(item)]
+    hooked_member = _keep_hooks(member, inner_type)
+    return Annotated[hooked_member, *hooks] if hooks else hooked_member
+
+
+def _is_hook(metadata: object) -> bool:
+    """Return whether metadata changes how pydantic reads or writes a value, and does not only choose its class."""
+    return hasattr(metadata, "__get_pydantic_core_schema__") and not isinstance(metadata, Discriminator | Tag)
 
 
 def describe(role: Role, annotation: Any) -> Shape:
