@@ -63,11 +63,9 @@ def _write_answer(error: Exception, answers: Answers) -> dict[str, Any]:
     codec = get_field_codec(type(error))
     args = {str(index): codec.write(value) for index, value in enumerate(error.args)}
     attributes = {name: codec.write(value) for name, value in vars(error).items() if not name.startswith("__")}
-    for name, slot in _find_slots(type(error)).items():
-        with contextlib.suppress(AttributeError, ValueError):  # it is empty, or JSON cannot hold it
-            value = slot.__get__(error)
-            if value is not None or slot.__objclass__.__module__ != "builtins":  # there, None means empty
-                attributes[name] = codec.write(value)
+    for name, value in read_slots(error).items():
+        with contextlib.suppress(AttributeError, ValueError):  # JSON cannot hold it
+            attributes[name] = codec.write(value)
     return {
         "classes": [base.__name__ for base in type(error).__mro__ if issubclass(base, answers)],
         "message": str(error),
@@ -105,18 +103,34 @@ def _create_error(error_class: type[Exception], args: tuple[Any, ...], attribute
     while not isinstance(base.__new__, BuiltinFunctionType):
         base = base.__base__
     error: Exception = base.__new__(error_class)
+    set_fields(error, args, attributes)
+    return error
+
+
+def read_slots(error: BaseException) -> dict[str, Any]:
+    """Return the attributes of an exception that `vars` does not show."""
+    values = {}
+    for name, slot in _find_slots(type(error)).items():
+        with contextlib.suppress(AttributeError):  # it is empty
+            value = slot.__get__(error)
+            if value is not None or slot.__objclass__.__module__ != "builtins":  # there, None means empty
+                values[name] = value
+    return values
+
+
+def set_fields(error: BaseException, args: tuple[Any, ...], attributes: dict[str, Any]) -> None:
+    """Set the arguments, attributes and slots of an exception, also if its class is frozen."""
     BaseException.__setattr__(error, "args", args)
-    slots = _find_slots(error_class)
+    slots = _find_slots(type(error))
     for name, value in attributes.items():
         if name in slots:
             with contextlib.suppress(AttributeError):  # a class that is written in C may not allow it
                 slots[name].__set__(error, value)
         else:
             vars(error)[name] = value
-    return error
 
 
-def _find_slots(error_class: type[Exception]) -> dict[str, Any]:
+def _find_slots(error_class: type[BaseException]) -> dict[str, Any]:
     """Return the descriptors of the attributes that `vars` does not show: slots, and fields such as `OSError.errno`."""
     slots = {}
     for base in reversed(error_class.__mro__):
@@ -134,7 +148,7 @@ def _build_class_with_text(error_class: type[Exception]) -> type[Exception]:
         "__qualname__": error_class.__qualname__,
         "__slots__": (TEXT_SLOT,),
         "__str__": lambda error: getattr(error, TEXT_SLOT, ""),
-        "__reduce__": lambda error: (_create_error, (error_class, error.args, vars(error))),
+        "__reduce__": lambda error: (_create_error, (error_class, error.args, vars(error) | read_slots(error))),
     }
     return type(error_class.__name__, (error_class,), namespace)
 

@@ -1,4 +1,4 @@
-"""Takes an exception from a child to the app, with its class, message, traceback and causes.
+"""Takes an exception from a child to the app, with its class, message, fields, traceback and causes.
 
 Many exceptions cannot be pickled, or come back with another message. For those, the app creates a subclass with the
 same name and message, so that `isinstance` still works. It imports nothing: that would block its event loop.
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from redbroker.app.calls.database_errors import get_state
 from redbroker.base.tracebacks import Line, build_traceback, list_lines
+from redbroker.features.jobs.app.answers import TEXT_SLOT, read_slots, set_fields
 
 BYTES_MAX = 1 << 20
 FRAMES_MAX = 200
@@ -37,6 +38,7 @@ class Failure(NamedTuple):
     classes: tuple[ClassName, ...]
     text: str
     pickled: bytes | None
+    args: bytes | None
     attributes: dict[str, bytes | None]  # pickled one by one, so that one of them cannot spoil the others
     frames: list[Line]
     cause: Failure | None
@@ -46,7 +48,9 @@ class Failure(NamedTuple):
 
 def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
     """Convert an exception in the child to a `Failure`, with its causes and members up to `depth` levels deep."""
-    attributes = {name: pickle_if_small(value) for name, value in vars(error).items()}
+    is_group = isinstance(error, BaseExceptionGroup)  # its arguments and slots have its members
+    fields = vars(error) if is_group else vars(error) | read_slots(error)
+    attributes = {name: pickle_if_small(value) for name, value in fields.items()}
     with contextlib.suppress(Exception):  # drivers keep it in the class, which the app may not have imported
         if state := get_state(error):
             attributes.setdefault("sqlstate", pickle_if_small(state))
@@ -66,6 +70,7 @@ def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
         classes=classes,
         text=text,
         pickled=pickle_if_small(error),
+        args=None if is_group else pickle_if_small(error.args),
         attributes=attributes,
         frames=list_lines(error)[-FRAMES_MAX:],
         cause=cause,
@@ -128,22 +133,26 @@ def _unpickle(failure: Failure) -> BaseException | None:
         error: BaseException = unpickle_without_imports(failure.pickled)
         loaded_class = _identify_class(type(error))
         has_same_class = loaded_class.module == original_class.module and loaded_class.name == original_class.name
+        _restore_fields(error, failure, error.args)  # pickle calls the constructor with `args`, and drops slots
         if has_same_class and to_string(error) == failure.text:
             return error
     return None
 
 
-def _unpickle_attributes(failure: Failure) -> dict[str, Any]:
-    """Return those attributes of an exception that can be unpickled."""
+def _restore_fields(error: BaseException, failure: Failure, default_args: tuple[Any, ...]) -> None:
+    """Give an exception those arguments and attributes of the original that can be unpickled."""
+    args = default_args
+    with contextlib.suppress(Exception):
+        args = unpickle_without_imports(failure.args)
     attributes = {}
     for name, pickled in failure.attributes.items():
         with contextlib.suppress(Exception):
             attributes[name] = unpickle_without_imports(pickled)
-    return attributes
+    set_fields(error, args, attributes)
 
 
 def _build_substitute(failure: Failure) -> BaseException:
-    """Return an exception with the name, message and attributes of one that cannot be unpickled.
+    """Return an exception with the name, message and fields of one that cannot be unpickled.
 
     The substitute inherits from as many of the original's classes as this process knows and can subclass.
     """
@@ -158,8 +167,8 @@ def _build_substitute(failure: Failure) -> BaseException:
         with contextlib.suppress(Exception):  # a class may forbid subclasses, or need arguments
             error_class = _create_subclass(original_class.module, original_class.name, bases[skipped_count:])
             error = error_class.__new__(error_class, *arguments)
-            vars(error).update(_unpickle_attributes(failure))
-            error.args = (failure.text,)
+            _restore_fields(error, failure, default_args=(failure.text,))
+            setattr(error, TEXT_SLOT, failure.text)
             return error
     return Exception(failure.text)
 
@@ -168,10 +177,11 @@ def _build_substitute(failure: Failure) -> BaseException:
 def _create_subclass(module: str, qualified_name: str, bases: tuple[type[BaseException], ...]) -> type[BaseException]:
     """Create an exception class with this name and these bases, as a substitute for one that cannot be unpickled.
 
-    The class uses `__str__`, `__repr__` and `__setattr__` of `BaseException`, because those of its bases may need
-    attributes that are missing, or forbid changes. `_is_substitute` makes `_find_class` skip it.
+    Its text is in `TEXT_SLOT`. It uses `__repr__` and `__setattr__` of `BaseException`, because those of its bases may
+    need attributes that are missing, or forbid changes. `_is_substitute` makes `_find_class` skip it.
     """
-    namespace = {method: getattr(BaseException, method) for method in ("__str__", "__repr__", "__setattr__")}
+    namespace = {method: getattr(BaseException, method) for method in ("__repr__", "__setattr__")}
+    namespace |= {"__slots__": (TEXT_SLOT,), "__str__": lambda error: getattr(error, TEXT_SLOT, "")}
     namespace |= {"__module__": module, "__qualname__": qualified_name, "_is_substitute": True}
     _, _, name = qualified_name.rpartition(".")
     return type(name, bases, namespace)

@@ -13,6 +13,7 @@ import pytest
 
 from redbroker import TryAgain
 from redbroker.base.error_text import format_error, format_error_location, format_traceback
+from redbroker.features.jobs.app.answers import decode_answer, encode_answer
 from tests.support.children import children
 
 
@@ -33,6 +34,19 @@ class Prefixed(OSError):
 @dataclass(frozen=True)
 class Frozen(Exception):
     lock: Any
+
+
+class TooDear(Exception):
+    """Pickle drops its slot, and passes its limit as the product."""
+
+    __slots__ = ("product",)
+
+    def __init__(self, product: str, limit: int = 0) -> None:
+        super().__init__(limit)
+        self.product = product
+
+    def __str__(self) -> str:
+        return "too dear"
 
 
 class NoText(Exception):
@@ -99,6 +113,25 @@ async def test_attributes_arrive_also_if_pickle_loses_their_exception() -> None:
         raise error
 
     assert vars(await raised_by(fail)) == {"details": {"limits": (3, Path("a"))}}
+
+
+async def test_an_answer_is_stored_as_it_was_raised() -> None:
+    class Local(TooDear):
+        pass
+
+    errors = [TooDear("apple", 5), Local("apple", 5), Declined("visa", 51), Prefixed("full")]
+
+    def fail(_: Any, number: int) -> None:
+        raise errors[number]
+
+    answers = (TooDear, Declined, Prefixed)
+    async with children(fail) as c:
+        for number, expected in enumerate(errors):
+            with pytest.raises(answers) as raised:
+                await c.run(fail, number)
+            arrived = decode_answer(encode_answer(raised.value, answers) or b"", answers)
+            assert (arrived.args, str(arrived)) == (expected.args, str(expected))
+            assert getattr(arrived, "product", None) == getattr(expected, "product", None)
 
 
 async def test_a_class_that_only_the_child_has_imported_keeps_its_name_and_bases(
