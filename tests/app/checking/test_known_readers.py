@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, BeforeValidator, Discriminator, Field
 
 from redbroker import ConsumerRecord, RedBroker
 from redbroker.admin.reports import catalog
@@ -127,10 +127,17 @@ def test_the_verdict_is_that_of_the_app(services: Services) -> None:
     app = RedBroker(services.url)
     app.topic("all", value=Paid | Shipped).subscribe(group="all")(lambda event: None)
     app.topic("some", key=int, value=Paid | Shipped).group("some").on(Paid)(lambda event: None)
+    repaired = Annotated[Paid | Shipped, BeforeValidator(lambda fields: {**fields, "cents": 1})]
+    app.topic("repaired", value=repaired).group("repaired").on(Paid)(lambda event: None)
+    chosen = Annotated[Paid | Shipped, Discriminator("event_type")]
+    app.topic("chosen", value=chosen).group("chosen").on(Paid)(lambda event: None)
     app.topic("aliased", value=Held).group("aliased").on(Held)(lambda event: None)
     app.topic("own", value=Paid, value_deserializer=lambda data: Paid(cents=1)).subscribe(group="own")(lambda _: None)
     app.topic("text", key=str, value=str).subscribe(group="text")(lambda text: None)
     app.topic("keys", key=UUID).subscribe(group="keys")(lambda value: None)
+
+    app.queue("sms", value=Order, priorities=True).worker(lambda order: None)
+    app.topic("mails.low")  # it is no part of the queue
 
     @app.queue("mails").function
     def mail(cents: int, note: str = "") -> None: ...
@@ -150,6 +157,10 @@ def test_the_verdict_is_that_of_the_app(services: Services) -> None:
             has_failed = fails(decode_with_type, subscription, record)
             is_exact = topic in ("some", "text", "keys")  # `all` also fails if the type would be a guess
             assert is_refused == has_failed if is_exact else is_refused <= has_failed, (topic, key, value)
+    assert "cents: Field required" in services.load_readers("chosen").explain(None, b'{"eventType": "paid"}')
+    assert not services.load_readers("mails.low")
+    assert "The queue sms of the service" in services.load_readers("sms.high").explain(None, BAD.encode())
+    assert not services.load_readers("sms.high").explain(None, GOOD.encode())
     readers = services.load_readers("mails")
     for arguments in [*contents, {"cents": 1, "other": 1}, None]:
         value = json.dumps({"function": "mail", "arguments": arguments}).encode()
