@@ -12,6 +12,8 @@ from redbroker.app.checking.check import check_app
 from redbroker.app.checking.view import format_text
 from redbroker.features.outbox.waiting_records import PAGE_ROWS
 from redbroker.settings.config import Settings
+from tests.support.outbox_engines import run_django
+from tests.support.outbox_tenants import create_tables
 from tests.support.servers import Server
 
 
@@ -51,6 +53,31 @@ async def test_events_and_jobs_in_the_outbox_are_decoded(valkey: Server, engine:
     assert ("cannot read 1 of 1 waiting job" in output, "4711" in output) == (True, False)
     assert "0 unknown, 0 breaking" in await check(valkey, database, Placed)
     assert "1 unknown, 0 breaking" in await check(valkey, database, Placed, records_max=PAGE_ROWS)
+
+
+@pytest.mark.slow
+def test_django_reads_the_rows_of_all_tenants(valkey: Server, engine: sa.Engine, url: sa.URL) -> None:
+    create_tables(engine, "public", "acme")
+    app, outbox = build_app(valkey, engine, Placed)
+    with engine.begin() as db:
+        outbox.add(db, app.topics["orders"], Placed(4711), key="ann")
+        db.exec_driver_sql("INSERT INTO acme.redbroker_outbox OVERRIDING SYSTEM VALUE SELECT * FROM redbroker_outbox")
+    program = f"""
+        from typing import TypedDict
+        from redbroker.app.checking.check import check_app
+        from redbroker.app.checking.view import format_text
+        from redbroker.settings.config import Settings
+
+        type Event = TypedDict("Renamed", {{"amount": int}}) | None
+        app = RedBroker({valkey.url!r})
+        app.topic("orders", key=str, value=Event).subscribe(group="billing")(lambda event: None)
+        app.outbox("default")
+        results = asyncio.run(check_app(app._declared, "shop", Settings(storage_url={valkey.url!r}), 10))
+        print(format_text(results, "test"))
+    """
+    output = run_django(url, program)
+    assert "cannot read 2 of 2 waiting records" in output
+    assert "4711" not in output
 
 
 async def test_a_database_that_fails_is_unknown_and_one_without_tables_is_empty(valkey: Server, tmp_path: Path) -> None:
