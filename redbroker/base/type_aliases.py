@@ -12,6 +12,8 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_t
 
 TYPES_WITH_OWN_ENCODING = (str, bytes, dict, list, Any)
 """An alias of one of these stays: its records are stored as checked JSON, as those of a `NewType` are."""
+WINDOWED_KEY = "WindowedKey"
+"""That class has its own encoding, too, which also depends on its argument. This layer cannot import it."""
 
 
 def resolve_aliases(data_type: Any) -> Any:
@@ -21,7 +23,9 @@ def resolve_aliases(data_type: Any) -> Any:
     """
     resolved = _replace_aliases(data_type, {})
     has_own_encoding = any(resolved is own_type for own_type in TYPES_WITH_OWN_ENCODING)
-    return data_type if has_own_encoding else resolved
+    origin = get_origin(resolved) or resolved
+    is_windowed_key = isinstance(origin, type) and origin.__name__ == WINDOWED_KEY
+    return data_type if has_own_encoding or is_windowed_key else resolved
 
 
 def evaluate_strings(

@@ -14,6 +14,7 @@ from redbroker.app.declarations.asyncapi import Document
 from redbroker.base.callables import resolve_signature
 from redbroker.base.type_aliases import resolve_aliases
 from redbroker.client.serializers import make_serializer
+from redbroker.client.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -56,6 +57,7 @@ type Quoted = list["Paid"]
 type Tree = Paid | list[Tree]
 type Deeper[T] = T | Deeper[list[T]]
 type Name = str
+type Window = WindowedKey[str]
 type Unknown = Paid | Fraction
 
 
@@ -90,6 +92,12 @@ def test_records_of_a_recursive_alias_are_decoded() -> None:
 def test_an_alias_of_str_is_stored_as_json() -> None:
     name: Any = Name
     assert RedBroker().topic("names", key=name, value=name).encode("ann", "bob") == (b'"ann"', b'"bob"')
+
+
+def test_an_alias_does_not_change_how_a_windowed_key_is_stored() -> None:
+    key = WindowedKey("a", 0, 1)
+    assert make_serializer(Window).encode(key) == b'["a",0,1]'
+    assert make_serializer(WindowedKey[Name]).encode(key) == b'"a"@0/1'
 
 
 def test_an_alias_of_an_undefined_type_is_refused_for_a_topic_and_unknown_for_a_handler() -> None:
