@@ -73,6 +73,8 @@ class Dispatcher:
         self.has_room = has_room
         self.offer_to_requests: Callable[[], None] = lambda: None
         """Lets the replier claim the free slots."""
+        self.on_job_ended: Callable[[], None] = lambda: None
+        """Lets the replier claim the slot and the permit of a job."""
 
     # --- what the fetcher asks -----------------------------------------------------------------------------------
 
@@ -144,7 +146,7 @@ class Dispatcher:
             self.lent_slots.forget(work)
         if isinstance(work, LockedJob):
             self.ended_count += 1
-            self.offer_to_requests()
+            self.on_job_ended()
             self.note_slots_changed()
         else:
             self.note_slots_changed()

@@ -351,6 +351,7 @@ class QueueRunner(Runner):
             troubles=self.failed_work.troubles,
         )
         self._dispatcher.offer_to_requests = self._replier.claim_slots
+        self._dispatcher.on_job_ended = self._replier.note_job_ended
 
     def _set_up_locks(self) -> None:
         """Create the parts that renew the locks of jobs, and acknowledge the finished ones."""

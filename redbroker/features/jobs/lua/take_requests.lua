@@ -45,6 +45,7 @@ local function put_back()
   end
   keep_for(line, keep_ms)
   keep_for(limit_names, keep_ms)
+  redis.call('SPUBLISH', line, 'back') -- other processes may have found the line empty
 end
 
 local function drop(ticket)

@@ -8,11 +8,13 @@ arrives. Therefore the newest come first once waiting has made a request too lat
 passes over only requests that have less time left than that one had in all: `hurry_ms`.
 
 Requests and jobs share the slots of their queue. If both wait, a slot that the one has used goes to the other.
+A job needs more round trips to get a permit. So at a limit, requests step aside for a moment in each `TURN_S`.
 """
 
 import asyncio
 import contextvars
 import logging
+import math
 import zlib
 from types import MethodType
 from typing import TYPE_CHECKING, Any
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
     from redbroker.features.jobs.app.dispatcher import Dispatcher
     from redbroker.features.jobs.app.limits.limiter import Limiter
     from redbroker.features.jobs.app.options import QueueOptions
+    from redbroker.features.jobs.app.permit import Permit
     from redbroker.features.jobs.app.replying.request_calls import RequestCalls
     from redbroker.features.jobs.app.reporter import Reporter
     from redbroker.features.jobs.storage.store import QueueStore
@@ -51,9 +54,12 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 0.05
 """After this time, it asks again for requests that wait because of a limit, or because their queue is paused."""
+TURN_S = 1.0
 POLL_S = 5.0
 """How often it looks without a message, which may be lost."""
 INTERRUPTED = "Its process has stopped while it ran, so it may have succeeded. It does not run again."
+PUT_BACK = b"back"
+"""The message of `take_requests.lua`."""
 NO_PARTITION = -1
 RECORD_SHAPE = (Record, (), ())
 
@@ -106,6 +112,9 @@ class Replier:
         self._hurry_ms = 0
         self._returned: dict[str, str] = {}  # by ticket, the name of the limit that has refused it
         self._full_limits: dict[str, None] = {}  # their names, since the last retry
+        self._without_permit_count = 0  # the requests that wait for the limiter's answer
+        self._stepped_aside_s = -math.inf
+        self._is_stepping_aside = False
         self._may_find_requests = False
         self._is_calling = False
         self._is_paused = False
@@ -129,19 +138,26 @@ class Replier:
 
     def claim_slots(self) -> None:
         """Keep the free slots from jobs if requests may wait, and take those soon."""
-        if not self._may_find_requests or self._is_paused or self._is_stopping:
+        if not self._may_find_requests or self._is_paused or self._is_stopping or self._is_stepping_aside:
             return
         jobs = self._jobs
         jobs.claimed_count = max(jobs.claimed_count, self._dispatcher.concurrency - len(jobs.running))
         if jobs.claimed_count or (self._lent_slots.waits and self._lent_slots.count_free()):
             self._needs_call.set()
 
+    def note_job_ended(self) -> None:
+        """Claim the slot of a job, also for the requests that may have waited for its permit."""
+        if self._full_limits:
+            self._retry()
+        elif self._may_find_requests:
+            self.claim_slots()
+
     # --- taking --------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Take requests until `stop`. Raises KafkaError if a permission is missing."""
         self._needs_call.set()
-        while not self._is_stopping:
+        while not self._is_stopping or self._without_permit_count or self._returned:
             await self._needs_call.wait()
             self._needs_call.clear()
             await self._take()
@@ -157,7 +173,7 @@ class Replier:
             self._needs_call.set()
 
     def stop(self) -> None:
-        """Let `run` return after its current call, whose requests still start."""
+        """Let `run` return as soon as each request that it has taken has started, or is back in Redis."""
         self._is_stopping = True
         self._needs_call.set()
 
@@ -168,7 +184,9 @@ class Replier:
         await self.replies.is_idle.wait()
 
     def _on_message(self, message: bytes) -> None:
-        if message:
+        if message == PUT_BACK:  # the process that has tried it may stop, or get busy
+            self._retry_soon()
+        elif message:
             self._may_find_requests = True
             self.claim_slots()
         else:  # messages may be missing. That is no reason to keep slots from jobs
@@ -262,6 +280,19 @@ class Replier:
         self._may_find_requests = True
         self.claim_slots()
 
+    def _step_aside_if_due(self, limiter: Limiter) -> None:
+        """Take no requests for a moment, so that a job can get the permit that one has given back."""
+        is_at_limit = self._retry_timer is not None or (limiter.is_at_limit and self.waiting_count > 0)
+        now_s = self._loop.time()
+        if is_at_limit and now_s >= self._stepped_aside_s + TURN_S:
+            self._stepped_aside_s = now_s
+            self._is_stepping_aside = True
+            self._loop.call_later(RETRY_S, self._step_in, context=self._context)
+
+    def _step_in(self) -> None:
+        self._is_stepping_aside = False
+        self._retry()
+
     # --- running -------------------------------------------------------------------------------------------------
 
     def _start_all(self, bodies: dict[str, bytes], awaited: list[str]) -> None:
@@ -297,7 +328,7 @@ class Replier:
         permit = None
         try:
             if self._limiter is not None:
-                permit = await self._limiter.take_permit(request)
+                permit = await self._take_permit(request, self._limiter)
                 if permit is None:
                     self._put_back(request, self._limiter)
                     return
@@ -315,11 +346,22 @@ class Replier:
         finally:
             request.task = None  # its context has the request, so the two would keep each other
             self._jobs.request_count -= 1
-            if permit is not None:
+            if permit is not None and self._limiter is not None:
                 permit.release()
+                self._step_aside_if_due(self._limiter)
             self._dispatcher.note_ended(request)
             if permit is not None and self._retry_timer is not None:
                 self._retry()
+
+    async def _take_permit(self, request: TakenRequest, limiter: Limiter) -> Permit | None:
+        """Ask for a permit. At a stop, `run` waits for the answer: another process can run a refused request."""
+        self._without_permit_count += 1
+        try:
+            return await limiter.take_permit(request)
+        finally:
+            self._without_permit_count -= 1
+            if self._is_stopping:
+                self._needs_call.set()
 
     async def _reply(self, request: TakenRequest, span: Any) -> None:
         """Call the function of a request, and send the reply."""

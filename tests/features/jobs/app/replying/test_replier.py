@@ -1,6 +1,7 @@
 """Which requests a service takes, and when: on virtual time, with default options unless a test names one."""
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import random
@@ -11,6 +12,9 @@ import pytest
 
 from redbroker import RedBroker, RequestTimeout
 from redbroker.engine.metadata.configs import PAUSED
+from redbroker.features.jobs.app.limits.limiter import Limiter
+from redbroker.features.jobs.app.permit import Permit
+from redbroker.features.jobs.app.work import Work
 from tests.support.servers import Server
 
 pytestmark = pytest.mark.virtual_time
@@ -121,6 +125,49 @@ async def test_jobs_and_requests_share_the_slots_and_neither_starves(valkey: Ser
         await flood
     assert shop.started.count(-1) == 200
     assert shop.running_max == 2
+
+
+@pytest.mark.parametrize("limit", [{"max_running": 1}, {"max_running": 2}, {"max_running_per_key": 1}])
+async def test_jobs_and_requests_share_the_permits_and_neither_starves(valkey: Server, limit: dict[str, int]) -> None:
+    shop = Shop(valkey.url, concurrency=2, **limit)
+    async with shop.caller, shop.service:
+        flood = asyncio.ensure_future(arrive(8, 3, lambda number: shop.ask(number, 0.5, timeout=2, key="ann")))
+        await asyncio.sleep(1)
+        await asyncio.gather(*(shop.queue.send((-1, 0.2), key="ann") for _ in range(50)))
+        await asyncio.sleep(2)
+        assert -1 in shop.started
+        await flood
+        assert await shop.ask(100, 0.0, timeout=0.5, key="ann")
+        assert shop.started.count(-1) < 50
+
+
+async def test_a_process_that_stops_keeps_no_request_that_a_limit_refuses(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = Shop(valkey.url, max_running_per_key=1)
+    new = Shop(valkey.url, max_running_per_key=1)
+    is_taken = asyncio.Event()
+    take_permit = Limiter.take_permit
+
+    async def take_permit_slowly(limiter: Limiter, work: Work) -> Permit | None:
+        is_taken.set()
+        await asyncio.sleep(0.5)
+        return await take_permit(limiter, work)
+
+    async with old.caller, contextlib.AsyncExitStack() as old_service:
+        await old_service.enter_async_context(old.service)
+        await old.queue.send((-1, 6.0), key="ben")
+        first = asyncio.ensure_future(old.ask(0, key="ann"))
+        await asyncio.sleep(0.2)
+        monkeypatch.setattr(Limiter, "take_permit", take_permit_slowly)
+        second = asyncio.ensure_future(old.ask(1, 0.0, key="ann"))
+        await is_taken.wait()
+        monkeypatch.undo()
+        stop = asyncio.ensure_future(old_service.aclose())
+        async with new.service:
+            assert await asyncio.gather(first, second) == [True, True]
+            await stop
+    assert new.started == [1]
 
 
 async def test_a_busy_key_holds_up_no_other_key(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
