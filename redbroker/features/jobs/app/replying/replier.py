@@ -142,7 +142,7 @@ class Replier:
             return
         jobs = self._jobs
         jobs.claimed_count = max(jobs.claimed_count, self._dispatcher.concurrency - len(jobs.running))
-        if jobs.claimed_count or (self._lent_slots.waits and self._lent_slots.count_free()):
+        if jobs.claimed_count or (self._lent_slots.waits and self._list_awaited()):
             self._needs_call.set()
 
     def note_job_ended(self) -> None:

@@ -15,6 +15,8 @@ from redbroker.engine.metadata.configs import PAUSED
 from redbroker.features.jobs.app.limits.limiter import Limiter
 from redbroker.features.jobs.app.permit import Permit
 from redbroker.features.jobs.app.work import Work
+from redbroker.features.jobs.storage.redis_requests import RedisRequests
+from redbroker.features.jobs.storage.store import TakenRequests
 from tests.support.servers import Server
 
 pytestmark = pytest.mark.virtual_time
@@ -223,3 +225,27 @@ async def test_a_lent_slot_is_only_for_the_awaited_request(valkey: Server) -> No
 
     async with app:
         assert await asyncio.gather(*(count_down.request(2) for _ in range(6))) == [2] * 6
+
+
+async def test_a_lent_slot_that_no_request_can_use_causes_no_calls(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = RedBroker(valkey.url)
+    call_numbers = []
+    take_requests = RedisRequests.take_requests
+
+    async def count_call(store: RedisRequests, address: str, number: int, *arguments: Any) -> TakenRequests:
+        call_numbers.append(number)
+        await asyncio.sleep(0.001)  # so that time passes
+        return await take_requests(store, address, number, *arguments)
+
+    @app.queue("work", concurrency=2).function
+    async def count_down(number: int) -> None:
+        await (count_down.request(number - 1) if number else asyncio.sleep(1))
+
+    monkeypatch.setattr(RedisRequests, "take_requests", count_call)
+    async with app:
+        outer = asyncio.ensure_future(count_down.request(1))
+        await asyncio.sleep(0.2)
+        await asyncio.gather(outer, count_down.request(0))
+    assert len(call_numbers) < 20
