@@ -9,7 +9,6 @@ from redbroker.engine import Engine
 from redbroker.features.jobs.rules.tickets import build_ticket
 from redbroker.features.jobs.storage.redis_store import RedisStore
 from tests.engine.shares.conftest import engine as engine
-from tests.support.servers import Server
 
 CALLER = "c" * 16
 REPLIERS = ("a" * 16, "b" * 16)
@@ -59,7 +58,7 @@ async def test_repeated_calls_change_nothing(engine: Engine, seed: int) -> None:
             await function(*arguments)
 
 
-async def test_nothing_stays_of_a_caller_that_has_died(engine: Engine, valkey: Server) -> None:
+async def test_nothing_stays_of_a_caller_that_has_died(engine: Engine) -> None:
     store = RedisStore(engine, "work")
     now_ms = await read_now_ms(store)
     old, late, new = (build_ticket("normal", now_ms - 60_000, now_ms + ms, CALLER, 1) for ms in (-20_000, -1, 30_000))
@@ -69,6 +68,7 @@ async def test_nothing_stays_of_a_caller_that_has_died(engine: Engine, valkey: S
     assert (await store.send_requests(CALLER, 2, {}, [], [old, late, new]))[1] == ["unknown", "waiting", "taken"]
     await store.take_requests(REPLIERS[0], 2, 0, 0, [], [], {new: "0" * 8})
     await store.send_replies(CALLER, {new: b"=1"}, 30_000)
-    ttls_s = [valkey.command("TTL", key) for key in valkey.command("KEYS", "*{requests:work}*")]
+    keys = await engine.storage.call(b"{requests:work}", "KEYS", "*{requests:work}*")
+    ttls_s = [await engine.storage.call(key, "TTL", key) for key in keys]
     assert len(ttls_s) == 7
     assert all(30 < ttl_s <= 60 for ttl_s in ttls_s)
