@@ -87,6 +87,16 @@ def resolve_fields(cls: type) -> dict[str, Any]:
     return fields
 
 
+def resolve_attributes(error_class: type[BaseException]) -> dict[str, Any]:
+    """Return the annotations of an exception class. If it has none, return those of its constructor."""
+    if fields := resolve_fields(error_class):
+        return fields
+    if not inspect.isfunction(error_class.__init__):
+        return {}
+    parameters = resolve_signature(error_class.__init__).parameters.values()
+    return {item.name: item.annotation for item in parameters if item.annotation is not item.empty}
+
+
 def _evaluate_annotation(annotation: Any, source: Any, namespace: dict[str, Any] | None) -> Any:
     """Return the type that an annotation names in `namespace`.
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from redbroker.app.checking.changed_fields import ChangedFields, find_changed_fields
 from redbroker.app.checking.findings import select_matching
-from redbroker.app.checking.keys import compare_keys
+from redbroker.app.checking.keys import KEY, compare_keys
 from redbroker.app.checking.parties import Party, get_shape
 from redbroker.app.checking.results import join_names
 from redbroker.app.checking.samples import Sample
@@ -71,10 +71,10 @@ def advise_reader(
 def _describe_sender_step(senders: Sequence[Party], findings: Sequence[Finding]) -> str:
     """Say what the senders must deploy. Of one that declares several types, it is not known which it sends."""
     services = [sender.service for sender in senders]
-    if all(len(sender.types) == 1 for sender in senders):
+    names = {finding.path.partition(".")[0] for finding in findings if finding.is_break}
+    if KEY in names or all(len(sender.types) == 1 for sender in senders):  # all types have the key
         subject = "it" if len(set(services)) == 1 else "each"
         return f"Deploy {join_names(services)} so that {subject} sends only the new form."
-    names = {finding.path.partition(".")[0] for finding in findings if finding.is_break}
     types = join_names(sorted(names), "or")
     return (
         f"If {join_names(services, 'or')} sends {types}, deploy it so that it sends only the new form."

@@ -40,9 +40,9 @@ def find_renamed_events(old: Sequence[Party], new: Party, other: Party) -> list[
             continue
         for tag in renamed.keys() & known.tags:
             if new.group:
-                sentence = f"is no longer handled, while the new {renamed[tag]} is not sent"
+                sentence = f"is no longer handled, and the new tag {renamed[tag]} is not sent"
             else:
-                sentence = f"is no longer sent, while the new {renamed[tag]} is skipped"
+                sentence = f"is no longer sent, and the new tag {renamed[tag]} is skipped"
             findings.append(Finding(known.name, "renamed", f"{sentence}. {ONE_BY_ONE}", {known.tag_field: tag}))
     return findings
 

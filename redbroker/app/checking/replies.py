@@ -27,7 +27,10 @@ if TYPE_CHECKING:
 NOTHING = Shape((NULL,))
 NOT_FOUND = "this version does not have {name} where the deployed one has, and the check cannot see calls of request"
 NEVER_RAN = "cannot be compared: the type of reply= is known only after this app has run. That is safe if it reads none"
-ORDER = "First deploy the callers so that they accept both the old and the new form, and then the workers."
+ORDER = (
+    "If the workers only add a field, deploy them first. Otherwise first deploy the callers so that they accept both"
+    " the old and the new form."
+)
 
 
 class Side(NamedTuple):

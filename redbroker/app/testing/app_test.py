@@ -63,7 +63,7 @@ PARK_MS = 30 * 86_400_000
 """The clock stops whenever a parked job is due. No test needs that: its app knows the limit, and wakes the job."""
 ALL_BYTES = 1 << 30
 JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times|set_times)$")
-REQUESTS_KEY = re.compile(rb"\{requests:(.+)\}:line$")
+REQUESTS_KEY = re.compile(rb"\{r:requests:(.+)\}:line$")
 
 
 class MemoryConnection(Connection):

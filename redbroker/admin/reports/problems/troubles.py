@@ -206,7 +206,9 @@ def _describe(facts: ServiceFacts, troubles: Sequence[SeenTrouble]) -> Problem:
         effects.append(f"That has happened to {format_count(count, 'request')}.")
     elif state == "skipped" and count:
         effects.append(f"It has dropped {format_count(count, 'job' if subject == 'queue' else 'message')}.")
-    if owner.group:
+    if first.trouble.cause == UNREADABLE_REPLIES:  # the caller gets the error, and logs nothing
+        effects.append(f"They came from {join_names('service', services)}.")
+    elif owner.group:
         effects.append(f"See the log of {join_names('service', services)}.")
     cause = first.trouble.cause
     is_harmless = cause in HARMLESS_PREDICATES

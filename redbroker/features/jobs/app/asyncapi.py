@@ -10,7 +10,7 @@ from pydantic import PydanticUserError
 from redbroker.app.declarations.asyncapi import JSON, Document, Json, read_docstring
 from redbroker.app.values.json_schemas import written_schema
 from redbroker.app.values.value_types import format_type
-from redbroker.base.callables import resolve_fields, resolve_signature
+from redbroker.base.callables import resolve_attributes, resolve_signature
 from redbroker.features.jobs.app.job_results import find_result_type
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def _add_answer(document: Document, channel: str, queue: str, answer: type[Excep
         return reference
     name = answer.__name__
     attributes = {}
-    for attribute, annotation in resolve_fields(answer).items():
+    for attribute, annotation in resolve_attributes(answer).items():
         if not attribute.startswith("__") and (schema := _describe_type(annotation)):
             attributes[attribute] = document.add_schema(f"{queue}.{name}.{attribute}", schema)
     properties = {

@@ -19,7 +19,7 @@ State and result of a job with `result=`: rb:{r:ID}:result
                             failing   1 if its dead letter is being stored, so that it cannot be cancelled
                             It expires. `result` is also the channel that publishes `value` and `cancel`
 
-Requests to a queue: rb:{requests:QUEUE}:NAME. All expire. `rules/tickets.py` describes a ticket
+Requests to a queue: rb:{r:requests:QUEUE}:NAME. All expire. `rules/tickets.py` describes a ticket.
 
     line              sorted set  the tickets of the requests that wait, by priority and time. Also a channel
     bodies            hash        ticket -> its record; empty if its time was over before a process took it
@@ -45,7 +45,7 @@ class RequestKeys:
     __slots__ = ("_base", "line", "shared")
 
     def __init__(self, prefix: str, queue: str) -> None:
-        self._base = f"{prefix}:{{requests:{queue}}}:".encode()
+        self._base = f"{prefix}:{{r:requests:{queue}}}:".encode()
         self.line = self._base + b"line"
         self.shared = self.line, self._base + b"bodies", self._base + b"deadlines", self._base + b"limit_names"
 

@@ -68,7 +68,7 @@ async def test_nothing_stays_of_a_caller_that_has_died(engine: Engine) -> None:
     assert (await store.send_requests(CALLER, 2, {}, [], [old, late, new]))[1] == ["unknown", "waiting", "taken"]
     await store.take_requests(REPLIERS[0], 2, 0, 0, [], [], {new: "0" * 8})
     await store.send_replies(CALLER, {new: b"=1"}, 30_000)
-    keys = await engine.storage.call(b"{requests:work}", "KEYS", "*{requests:work}*")
+    keys = await engine.storage.call(b"{r:requests:work}", "KEYS", "*{r:requests:work}*")
     ttls_s = [await engine.storage.call(key, "TTL", key) for key in keys]
     assert len(ttls_s) == 7
     assert all(30 < ttl_s <= 60 for ttl_s in ttls_s)

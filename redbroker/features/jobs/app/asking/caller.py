@@ -49,6 +49,7 @@ STAGES = {
     "taken": "A worker has begun it, so it may still succeed.",
     "unknown": "Redis does not have it, so it may have run or not.",
 }
+IN_TEST = " To run the service that replies in a test, pass its app: app.test(pricing.app)."
 NO_STAGE = "It may have run or not."
 NO_ERROR = "This process is very busy, or Redis is slow."
 
@@ -206,6 +207,9 @@ class Caller:
                 count=timeout_count,
                 ends_in_s=WINDOW_S,
             )
+        instance = self._sender.instance
+        if instance is not None and instance.under_test and what_is_known == STAGES["waiting"]:
+            what_is_known += IN_TEST
         seconds = request.timeout_ms / 1000
         return RequestTimeout(f"A request to queue {self._queue} has no reply after {seconds:g} s. {what_is_known}")
 

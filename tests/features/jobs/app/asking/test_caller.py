@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import DeliveryError, RedBroker, RequestFailed, RequestTimeout
 from redbroker.client.clock import Clock
+from redbroker.engine.redis.neighbours import REDBROKER_KEY
 from tests.support.clusters import Cluster
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -81,7 +82,7 @@ async def services(url: str) -> AsyncIterator[Services]:
 
 
 def list_ttls_s(valkey: Server) -> list[int]:
-    return [valkey.command("TTL", key) for key in valkey.command("KEYS", "*{requests:prices}*")]
+    return [valkey.command("TTL", key) for key in valkey.command("KEYS", "*{r:requests:prices}*")]
 
 
 def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -100,8 +101,9 @@ async def test_replies_and_answers(services: Services, valkey: Server, caplog: p
             await services.prices.request("apple", reply=wrong_type, timeout="5s")
     assert list_warnings(caplog) == []
     await until(lambda: services.count("handled") == 5)
+    assert all(map(REDBROKER_KEY.fullmatch, valkey.command("KEYS", "*")))  # else Redis counts as shared
     assert {0 < ttl_s <= 40 for ttl_s in list_ttls_s(valkey)} == {True}
-    await until(lambda: not valkey.command("KEYS", "*{requests:prices}:[br]*"))  # neither bodies nor replies
+    await until(lambda: not valkey.command("KEYS", "*{r:requests:prices}:[br]*"))  # neither bodies nor replies
 
 
 async def test_requests_share_a_subscription(valkey: Server) -> None:
