@@ -9,10 +9,10 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.sending.app_loop import NotStartedError
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.troubles import LATE_REPLIES, SKIPPED_S, UNREADABLE_REPLIES, Line, Owner, TroubleKey
 from redbroker.client.errors import DeliveryError, ProducerRecord
-from redbroker.client.producer.validation import check_record, encode_record
+from redbroker.client.producer.validation import encode_record
 from redbroker.client.serializers import describe_error
 from redbroker.client.tracing import load_for_sending, make_trace_headers, merge_headers
 from redbroker.features.jobs.app.answers import ANSWER_PREFIX, decode_answer
@@ -28,7 +28,8 @@ from redbroker.features.jobs.rules.tickets import ID
 from redbroker.features.jobs.rules.timeout_share import WINDOW_S, TimeoutShare
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.wire.record_set import join_records
-from redbroker.wire.records import Record
+from redbroker.wire.records import HEADER_BYTES, Record
+from redbroker.wire.validation import format_too_large
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -159,11 +160,14 @@ class Caller:
         """Return the body of a request: a record as in a batch. Raises `DeliveryError` if the topic would reject it."""
         key, value = self._sender.to_bytes(topic.name, request.key, request.value)
         headers = self._sender.add_headers(request.headers)
-        key, value, headers, nbytes = encode_record(topic.name, key, value, headers, None, None)
-        check_record(topic, ProducerRecord(topic.name, value, key, headers), nbytes, now_ms=0)
+        if headers or key is not None or type(value) is not bytes:
+            key, value, headers, _ = encode_record(topic.name, key, value, headers, encode_key=None, encode_value=None)
         if self._get_trace_context is not None and (trace_headers := make_trace_headers(self._get_trace_context)):
             headers = merge_headers(headers, trace_headers)
         body, *_ = join_records([Record(0, 0, key, value, headers)], base_offset=0)
+        if HEADER_BYTES + len(body) > topic.max_message_bytes:
+            message = format_too_large("A request", HEADER_BYTES + len(body), topic.max_message_bytes, topic.name)
+            raise build_delivery_error(request, KafkaError(ErrorCode.MESSAGE_TOO_LARGE, message))
         return bytes(body)
 
     async def _wait(self, link: Link, ticket: str, timeout_s: float) -> Outcome:

@@ -54,6 +54,7 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 0.05
 """After this time, it asks again for requests that wait because of a limit, or because their queue is paused."""
+SMALL_BATCH = 16
 TURN_S = 1.0
 POLL_S = 5.0
 """How often it looks without a message, which may be lost."""
@@ -75,6 +76,11 @@ class TakenRequest(Work):
         self.record = record
         self.since_s = since_s
         self.task = None
+
+
+def choose_count(slot_count: int) -> int:
+    """Return how many requests to take for these slots. Many need two calls, so that callers get replies meanwhile."""
+    return min(slot_count, max(SMALL_BATCH, slot_count // 2), REQUESTS_PER_CALL_MAX)
 
 
 class Replier:
@@ -194,7 +200,7 @@ class Replier:
 
     async def _take(self) -> None:
         """Make one call: put back the refused requests, and fill the claimed and the lent slots."""
-        count = 0 if self._is_stopping else min(self._jobs.claimed_count, REQUESTS_PER_CALL_MAX)
+        count = 0 if self._is_stopping else choose_count(self._jobs.claimed_count)
         awaited = self._list_awaited() if self._lent_slots.waits else []
         if self._is_stopping and not self._returned:
             return
