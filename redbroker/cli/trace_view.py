@@ -158,10 +158,10 @@ def describe_outboxes(outboxes: Sequence[WaitingOutbox]) -> Iterator[str]:
 def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
     """Yield sentences that say how far the search has looked, what it may lack, and how to go on."""
     progress = search.progress
-    if not search.query.in_values:
-        yield "the values of records were not searched; to look into them, too, add: --values"
     if not timeline.lines:
         yield "requests and their replies are not kept, so a trace cannot find them"
+    if not search.query.in_values:
+        yield "the values of records were not searched; to look into them, too, add: --values"
     topics = format_count(progress.topic_count, "topic")
     if progress.is_finished:
         yield f"searched {format_count(progress.searched_count, 'record')} in {topics}, back to the oldest"

@@ -199,6 +199,7 @@ REQUESTS: dict[tuple[str, Permission], dict[str, Any]] = {
     ("StreamsGroupDescribe", Permission.DESCRIBE_TOPIC): {"group": "counts"},
     ("ShareFetch", Permission.READ_TOPIC): {"acknowledgement_batches": [], "max_records": 1, "max_bytes": 1},
     ("ShareAcknowledge", Permission.READ_TOPIC): {"share_session_epoch": 1},
+    ("WaitForRequests", Permission.READ_GROUP): {"address": ""},
     ("InitProducerId", Permission.WRITE_TRANSACTIONAL_ID): {"transactional_id": "payments"},
     ("ProduceDelayed", Permission.WRITE_TRANSACTIONAL_ID): {"transactional_id": "payments"},
     ("Produce", Permission.WRITE_TRANSACTIONAL_ID): {

@@ -134,7 +134,7 @@ WAIT_FOR_REQUESTS = Api(
     name="WaitForRequests",
     versions="0",
     flexible="0+",
-    resource_permissions=(Permission.READ_GROUP, Permission.READ_TOPIC),
+    resource_permissions=(Permission.READ_TOPIC, Permission.READ_GROUP),
     delayable=True,
     request="""
         queue              str

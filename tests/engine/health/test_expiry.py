@@ -34,8 +34,12 @@ MAY_BE_EVICTED = {
     r"\{meta\}:maintainer.*": ("elect.lua", "another process may be elected, and two that maintain do no harm"),
     r"\{deleted:\d+\}:producers": ("delete_partition.lua", "saves an old producer one retry in a new topic"),
     r"\{g:unused\}:offset_transactions": ("end_offsets.lua", "the group has no offsets that a late call could undo"),
+    r"\{r:requests:.*\}:.*": (
+        "request_tickets.lua send_requests.lua take_requests.lua",
+        "the caller of a request gets a timeout, as after a failover",
+    ),
 }
-"""Keys, the file that gives them an expiry, and why their loss changes no result."""
+"""Keys, the file that gives them an expiry, and why their loss changes no stored result."""
 DEADLINES = "rb:{meta}:deadlines"
 
 

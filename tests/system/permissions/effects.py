@@ -52,6 +52,8 @@ def classify(change: Change, before: Contents, after: Contents) -> Effect | None
         effect = _classify_in_cluster(change, key["part"], before)
     elif key["tag"].startswith("g:"):
         effect = _classify_in_group(change, key["tag"].removeprefix("g:"), key["part"], before)
+    elif key["tag"].startswith("r:requests:"):
+        effect = _classify_in_requests(change, key["tag"].removeprefix("r:requests:"), key["part"])
     elif key["tag"].startswith("r:"):
         effect = _classify_in_status(change, before, after)
     else:
@@ -128,6 +130,18 @@ def _classify_in_group(change: Change, group: str, part: str, before: Contents) 
     if f"rb:{{g:{group}}}:head" not in before:
         ways.append(on_group("alter_configs", group))  # the first start of an app
     return Effect("changes the members of a group, or their reports", group, ways)
+
+
+def _classify_in_requests(change: Change, queue: str, part: str) -> Effect:
+    asking = on_topics("read write", queue)
+    is_added = change.old is None and change.entry != EXPIRY
+    if part in ("bodies", "deadlines") and is_added:
+        return Effect("sends a request", queue, [asking])
+    if part.startswith("replies:") and change.new is not None:
+        return Effect("replies to a request", queue, [to_work(queue)])
+    if part.startswith("replies:"):
+        return Effect("receives a reply", queue, [on_topics("read", queue)])
+    return Effect("takes or withdraws a request", queue, [asking, to_work(queue)])
 
 
 def _classify_in_status(change: Change, before: Contents, after: Contents) -> Effect | None:

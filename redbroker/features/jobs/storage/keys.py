@@ -40,20 +40,29 @@ class ResultKeys:
 
 
 class RequestKeys:
-    """The keys of the requests to one queue. `shared` has those that belong to no process."""
+    """The keys of the requests to one queue."""
 
-    __slots__ = ("_base", "line", "shared")
+    __slots__ = ("bodies", "deadlines", "last_calls", "limit_names", "line", "reply_keys")
 
     def __init__(self, prefix: str, queue: str) -> None:
-        self._base = f"{prefix}:{{r:requests:{queue}}}:".encode()
-        self.line = self._base + b"line"
-        self.shared = self.line, self._base + b"bodies", self._base + b"deadlines", self._base + b"limit_names"
+        base = f"{prefix}:{{r:requests:{queue}}}:".encode()
+        self.line = base + b"line"
+        self.bodies = base + b"bodies"
+        self.deadlines = base + b"deadlines"
+        self.limit_names = base + b"limit_names"
+        self.reply_keys = base + b"replies:"  # these two are followed by an address
+        self.last_calls = base + b"last_call:"
+
+    @property
+    def shared(self) -> tuple[bytes, ...]:
+        """The keys that belong to no process."""
+        return self.line, self.bodies, self.deadlines, self.limit_names
 
     def replies(self, address: str) -> bytes:
-        return b"%breplies:%b" % (self._base, address.encode())
+        return self.reply_keys + address.encode()
 
     def last_call(self, address: str) -> bytes:
-        return b"%blast_call:%b" % (self._base, address.encode())
+        return self.last_calls + address.encode()
 
     def find_watched(self, address: str) -> bytes:
         """Return the key and channel of a caller's replies. With an empty `address`, return those of the line."""

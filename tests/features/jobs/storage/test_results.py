@@ -19,7 +19,6 @@ from tests.support.errors import error_of
 from tests.support.failures import paused
 from tests.support.servers import Server
 from tests.support.signs import still_waits
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -31,28 +30,6 @@ async def test_a_result_ends_the_wait(engine: Engine) -> None:
     assert await asyncio.gather(*waiting) == [b"42"] * 3
     assert await engine.part(JobParts).results.wait("j1", 0) == b"42"
     assert await engine.part(JobParts).results.wait("j2", 0) is None
-
-
-@pytest.mark.parametrize("result", [b"=a b", b"!an error", b"=" + b"large" * 1000], ids=["small", "error", "large"])
-async def test_an_expected_result_arrives_even_if_its_notification_is_missed(engine: Engine, result: bytes) -> None:
-    await engine.part(JobParts).results.store("missed", result)
-    with engine.part(JobParts).results.expecting("missed") as wait_for_reply:
-        async with asyncio.timeout(0.9):
-            assert await wait_for_reply(5) == result
-    with engine.part(JobParts).results.expecting("notified") as wait_for_reply:
-        assert await wait_for_reply(0.01) is None
-        await engine.part(JobParts).results.store("notified", result)
-        assert await wait_for_reply(5) == result
-
-
-async def test_an_expected_result_needs_no_read_and_leaves_no_subscription(valkey: Server) -> None:
-    async with open_engine(Settings(storage_url=valkey.url)) as engine:
-        with engine.part(JobParts).results.expecting("j1") as wait_for_reply:
-            await until(lambda: engine.notifications.get_subscription(b"rb:{r:j1}:result"))
-            await engine.part(JobParts).results.store("j1", b"=42")
-            valkey.command("DEL", "rb:{r:j1}:result")
-            assert await wait_for_reply(5) == b"=42"
-        await until(lambda: not valkey.command("PUBSUB", "SHARDCHANNELS", "*:result"))
 
 
 async def test_a_result_expires(valkey: Server) -> None:

@@ -168,7 +168,8 @@ def _build_substitute(failure: Failure) -> BaseException:
             error_class = _create_subclass(original_class.module, original_class.name, bases[skipped_count:])
             error = error_class.__new__(error_class, *arguments)
             _restore_fields(error, failure, default_args=(failure.text,))
-            setattr(error, TEXT_SLOT, failure.text)
+            if str(error) != failure.text:  # otherwise its text follows its `args`, which `TryAgain` changes
+                setattr(error, TEXT_SLOT, failure.text)
             return error
     return Exception(failure.text)
 
@@ -177,14 +178,18 @@ def _build_substitute(failure: Failure) -> BaseException:
 def _create_subclass(module: str, qualified_name: str, bases: tuple[type[BaseException], ...]) -> type[BaseException]:
     """Create an exception class with this name and these bases, as a substitute for one that cannot be unpickled.
 
-    Its text is in `TEXT_SLOT`. It uses `__repr__` and `__setattr__` of `BaseException`, because those of its bases may
-    need attributes that are missing, or forbid changes. `_is_substitute` makes `_find_class` skip it.
+    Its text can be in `TEXT_SLOT`. It uses `__repr__` and `__setattr__` of `BaseException`, because those of its bases
+    may need attributes that are missing, or forbid changes. `_is_substitute` makes `_find_class` skip it.
     """
     namespace = {method: getattr(BaseException, method) for method in ("__repr__", "__setattr__")}
-    namespace |= {"__slots__": (TEXT_SLOT,), "__str__": lambda error: getattr(error, TEXT_SLOT, "")}
+    namespace |= {"__slots__": (TEXT_SLOT,), "__str__": _get_text}
     namespace |= {"__module__": module, "__qualname__": qualified_name, "_is_substitute": True}
     _, _, name = qualified_name.rpartition(".")
     return type(name, bases, namespace)
+
+
+def _get_text(error: BaseException) -> str:
+    return getattr(error, TEXT_SLOT) if hasattr(error, TEXT_SLOT) else BaseException.__str__(error)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -56,7 +56,7 @@ RETRY_S = 0.05
 """After this time, it asks again for requests that wait because of a limit, or because their queue is paused."""
 SMALL_BATCH = 16
 TURN_S = 1.0
-POLL_S = 5.0
+POLL_S = 30.0
 """How often it looks without a message, which may be lost."""
 INTERRUPTED = "Its process has stopped while it ran, so it may have succeeded. It does not run again."
 PUT_BACK = b"back"
