@@ -91,7 +91,8 @@ def _list_sides(party: Party) -> dict[str, Side | None]:
     for declaration in [declaration for declaration in party.types if declaration.is_queue]:
         replies = [part for part in declaration.parts if part.kind in REPLY_KINDS]
         answers = [part for part in declaration.parts if part.kind == "answer"]
-        sides[declaration.name if party.has_functions else ""] = Side(replies, answers) if declaration.parts else None
+        function = declaration.name if party.has_functions else ""
+        sides[function] = Side(replies, answers) if declaration.parts else None
     return sides
 
 
