@@ -217,7 +217,7 @@ class PartitionWork:
         backlog.note_failure()
         if backlog.lines[item.key][0] is item and item.key not in backlog.running_keys:
             self._prepare_waiting(item, is_outage=False)
-            self._begin_wait(item, failure, duration_ms=0)
+            self._begin_wait(item, failure, failed_ms=self.now_ms(), duration_ms=0)
             self._on_wait()
         else:
             self._note_attempts(failure)
@@ -390,9 +390,10 @@ class PartitionWork:
             self.waiting.note_left(left_items, not_done.parts, failures.keys())
         for item in done_items:
             self.waiting.note_done(item, is_at_fault=self._watch.is_at_fault((self.partition, item.key)))
+        failed_ms = self.now_ms()  # one time for all, so that the records of a batch are due together
         for item in left_items:
             if failure := failures.get(item.offset):
-                self._begin_wait(item, failure, duration_ms)
+                self._begin_wait(item, failure, failed_ms=failed_ms, duration_ms=duration_ms)
         self.waiting.note_end(items)  # last, because it chooses the next record to try from the state above
         return done_items
 
@@ -417,7 +418,7 @@ class PartitionWork:
             return WaitingPartition(self.backlog, self._find_function)
         return WaitingKeys(self.backlog, self._shared_streak, self._limits.parallel, self._find_function)
 
-    def _begin_wait(self, item: Item, failure: Failure, duration_ms: int) -> None:
+    def _begin_wait(self, item: Item, failure: Failure, *, failed_ms: int, duration_ms: int) -> None:
         """Let a failed record, which is back in the backlog, wait in front of its key. Its call took `duration_ms`."""
         item.replace_record(failure.record)
         earlier_wait = self.waiting.waits.get(item.key)
@@ -428,7 +429,7 @@ class PartitionWork:
             cause=find_cause(failure.reason),
             attempts=failure.attempts,
             since_ms=self._clock.now_ms() if earlier_wait is None else earlier_wait.since_ms,
-            due_ms=self.now_ms() + round(failure.delay_s * 1000),
+            due_ms=failed_ms + round(failure.delay_s * 1000),
             refusal=failure.refusal,
         )
         self.waiting.note_failure(item, wait, duration_ms)

@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import BatchContext, Connection, RedBroker, Retry
 from redbroker.app.calls.log_fields import log_fields
+from redbroker.app.handlers.order import partition_work
 from tests.support.reading import FIRST, committed, orders, reader, values
 from tests.support.waiting import until
 
@@ -188,13 +189,22 @@ async def test_without_retries_a_timeout_repeats_no_work(connection: Connection)
     assert stored == list(range(8))
 
 
-async def test_a_call_that_still_runs_in_its_thread_is_split_only_for_the_next_attempt(connection: Connection) -> None:
+async def test_a_call_that_still_runs_in_its_thread_is_split_only_for_the_next_attempt(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def find_cause_slowly(reason: str) -> str:
+        time.sleep(0.02)  # time that passes between the failures of one call must not separate their retries
+        return find_cause(reason)
+
+    find_cause = partition_work.find_cause
+    monkeypatch.setattr(partition_work, "find_cause", find_cause_slowly)
     await orders(connection, b"0", b"1", b"2", b"3")
     app = RedBroker(connection)
     calls = []
     may_end = threading.Event()
+    twice = Retry(attempts=2, backoff_s=0.3)
 
-    @app.topic("orders", value=int).subscribe(group="g", batch=4, timeout_s=0.2, retry=TWICE_AT_ONCE, dlq="dead")
+    @app.topic("orders", value=int).subscribe(group="g", batch=4, timeout_s=0.2, retry=twice, dlq="dead")
     def store(numbers: list[int]) -> None:
         calls.append(numbers)
         may_end.wait(10)
