@@ -97,7 +97,10 @@ async def test_a_record_that_two_members_report_counts_once(
             return await load_snapshot(connection.engine, ReportRequest("shop"))
 
         async def is_shared() -> bool:
-            return len({row["member"] for row in (await describe())["partitions"]} - {None}) == 2
+            snapshot = await describe()
+            if snapshot is None:  # no member has joined yet
+                return False
+            return len({row["member"] for row in snapshot["partitions"]} - {None}) == 2
 
         async def is_waiting() -> bool:
             return bool((await describe())["waiting_keys"])
