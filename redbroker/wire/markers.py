@@ -15,13 +15,13 @@ KEY = struct.Struct(">hh")
 VALUE = struct.Struct(">hi")
 
 
-def _encode_marker_record(marker_type: int) -> bytes:
+def _encode_marker_record(marker_type: int, offset_delta: int = 0) -> bytes:
     """Encode the only record of a transaction marker. `marker_type` is 0 for an abort, and 1 for a commit."""
     version = 0
     coordinator_epoch = 0
     key = KEY.pack(version, marker_type)
     value = VALUE.pack(version, coordinator_epoch)
-    record = Record(offset=0, timestamp=0, key=key, value=value)
+    record = Record(offset=offset_delta, timestamp=0, key=key, value=value)
     payload, *_ = join_records([record], base_offset=0)
     return bytes(payload)
 
@@ -44,9 +44,19 @@ def build_marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, 
     )
 
 
-def build_filler_batch(time_ms: int) -> bytes:
-    """Build a batch that only uses up one offset, and that consumers skip.
+def build_filler_batch(time_ms: int, *, last_delta: int = 0, base_offset: int = 0, leader_epoch: int = -1) -> bytes:
+    """Build a batch that only uses up `last_delta` + 1 offsets, and that consumers skip.
 
-    It is an abort marker without a producer id, so it ends no transaction.
+    It is an abort marker without a producer id, so it ends no transaction. Its record has the last offset, because some
+    clients continue after the record, and not after the batch.
     """
-    return build_batch_from_payload(ABORT, count=1, last_delta=0, first_ms=time_ms, max_ms=time_ms, flags=CONTROL)
+    return build_batch_from_payload(
+        _encode_marker_record(marker_type=0, offset_delta=last_delta),
+        count=1,
+        last_delta=last_delta,
+        first_ms=time_ms,
+        max_ms=time_ms,
+        base_offset=base_offset,
+        leader_epoch=leader_epoch,
+        flags=CONTROL,
+    )
