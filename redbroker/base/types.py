@@ -5,6 +5,8 @@ from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 
+BROADCAST = "(broadcast)"
+"""Stands in the place of a group for the handlers that have none: in `health()`, reports and stored declarations."""
 GROUP_ID_BYTES_MAX = 32_767
 """The longest string in Kafka's protocol. Flexible versions could contain a longer one."""
 AFTER_SET_HEADER = "rb-after-set"

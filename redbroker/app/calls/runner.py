@@ -25,7 +25,7 @@ class Runner(ABC):
     `member` is the runner's consumer, if it has one. The runner enters it as a context manager for as long as it runs.
     """
 
-    kind: ClassVar[Literal["subscription", "queue", "outbox", "streams"]]
+    kind: ClassVar[Literal["subscription", "broadcast", "queue", "outbox", "streams"]]
     """What the runner runs. `isinstance` would need their classes, and an app imports only those that it runs."""
     name = "The app"
     """Begins its log lines, as in "Queue mails"."""

@@ -1,6 +1,7 @@
 """All that a program has declared for one app. It stays when the app stops, and a child process inherits it."""
 
 from collections.abc import Callable, Collection
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.after_set import add_after_set_header
@@ -36,6 +37,7 @@ class Declarations:
         self.module_name = UNNAMED  # the module that a command has loaded the app from, or else that has created it
         self.topics: dict[str, TypedTopic[Any, Any]] = {}
         self.subscriptions: list[Subscription] = []
+        self.broadcasts: dict[str, list[Subscription]] = {}  # the handlers without a group, by topic
         self.queues: dict[str, DeclaredQueue] = {}
         self.jobs: Queues | None = None  # runs the `queues`; None until the first one is declared
         self.streams: Streams | None = None  # None until the app first uses its topology
@@ -103,6 +105,15 @@ class Declarations:
         self.subscriptions.append(subscription)
         subscription.note_declared()
 
+    def add_broadcast(self, subscription: Subscription) -> None:
+        """Add a subscription without a group. Raises RuntimeError if the app runs."""
+        self.check_not_running("a handler", "subscribe")
+        self.broadcasts.setdefault(subscription.topic.name, []).append(subscription)
+
+    def list_handlers(self) -> list[Subscription]:
+        """Return the subscriptions with a group, and then those without one."""
+        return [*self.subscriptions, *chain.from_iterable(self.broadcasts.values())]
+
     def check_not_running(self, addition: str, fix: str) -> None:
         """Raise RuntimeError if the app runs, because then it is too late to declare something.
 
@@ -116,11 +127,11 @@ class Declarations:
     def has_work(self) -> bool:
         """Whether the app has a handler, a job function, a schedule, a stream or an outbox."""
         has_jobs = any(queue.workers or queue.schedules for queue in self.queues.values())
-        return bool(has_jobs or self.subscriptions or self.has_streams or self.relay)
+        return bool(has_jobs or self.list_handlers() or self.has_streams or self.relay)
 
     def list_drain_times_s(self) -> list[float]:
         """Return the `drain_s` of each subscription, and of each worker of a queue."""
-        drain_times_s = [subscription.drain_s for subscription in self.subscriptions]
+        drain_times_s = [subscription.drain_s for subscription in self.list_handlers()]
         for queue in self.queues.values():
             drain_times_s += [worker.drain_s for worker in queue.workers]
         return drain_times_s

@@ -1,6 +1,7 @@
 """A topic that an app declares: it sends values of its types, and registers handlers."""
 
 import functools
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Unpack, overload
@@ -16,6 +17,7 @@ from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.late_module import LateModule
 from redbroker.base.type_aliases import resolve_aliases
+from redbroker.base.types import BROADCAST
 from redbroker.client.config import warn_once
 from redbroker.client.keywords import SubscriptionSettings
 from redbroker.client.serializers import decode_record
@@ -54,6 +56,7 @@ class Owner(Protocol):
     sender: Sender
 
     def add_subscription(self, subscription: handlers.Subscription) -> None: ...
+    def add_broadcast(self, subscription: handlers.Subscription) -> None: ...
     def check_not_running(self, addition: str, fix: str) -> None: ...
 
 
@@ -306,11 +309,21 @@ class TypedTopic[K = bytes, V = bytes]:
         batch_wait: Duration | None = None,
         **options: Unpack[Options],
     ) -> BatchDecoratorWithResults[V, BatchContext, R]: ...
+    @overload
+    def subscribe(
+        self,
+        *,
+        broadcast: Literal[True],
+        timeout_s: Duration | None = None,
+        drain_s: Duration = DRAIN_S,
+        stuck_after_s: Duration = 300.0,
+    ) -> Decorator[V, Context]: ...
     @keywords_only("@topic.subscribe(group=…)")
     def subscribe[H: Callable[..., Any]](
         self,
         *,
-        group: str,
+        group: str | None = None,
+        broadcast: bool = False,
         formerly: str | Literal[False] | None = None,
         parallel_by_key: int = 1,
         concurrency: int | None = None,
@@ -338,6 +351,9 @@ class TypedTopic[K = bytes, V = bytes]:
         raises, the record is tried again until it succeeds. Later records with its key wait, and all others go on.
 
         group            the consumer group. Its processes share the partitions; each group gets every record
+        broadcast        True, in place of a group: each process gets every record from its start on, also under
+                         `app.sending`. A record that fails is logged and skipped. What the handler sends is sent by
+                         each process. Its only options are `timeout_s`, `drain_s` and `stuck_after_s`
         formerly         the last name of the group, after you have changed `group`. It takes over the offsets, retries,
                          dead letters and inbox rows of that name, as soon as no process reads this topic under it.
                          Without it, a renamed group does not start. False: the group is meant as a new one, as for a
@@ -412,6 +428,12 @@ class TypedTopic[K = bytes, V = bytes]:
             exactly_once=exactly_once,
             inbox=inbox,
         )
+        if broadcast:
+            arguments = {"group": group, **options, "batch": batch, "batch_wait": batch_wait, **settings}
+            handlers.check_broadcast(arguments, defaults=inspect.unwrap(TypedTopic.subscribe).__kwdefaults__)
+            group = BROADCAST
+        elif group is None or group == BROADCAST:
+            raise TypeError('A handler needs a group. Fix: add group="billing", or for each process, broadcast=True.')
         if inbox is not None:
             if not isinstance(inbox, handlers.HandlerInbox):
                 raise TypeError(f"inbox = {inbox!r} is wrong: it is what app.inbox(…) returns.")
@@ -421,7 +443,10 @@ class TypedTopic[K = bytes, V = bytes]:
             subscription = handlers.Subscription(
                 self, group, handler, options=options, batch=batch, batch_wait=batch_wait, settings=settings
             )
-            self._owner.add_subscription(subscription)
+            if broadcast:
+                self._owner.add_broadcast(subscription)
+            else:
+                self._owner.add_subscription(subscription)
             return handler
 
         return register

@@ -5,6 +5,7 @@ consumer ──► reader.py ──► order/ ──► call/ ──► ../calls
 
 Each folder imports only those below it:
 
+broadcast/  the handlers without a group, which need little of the rest
 start/    what a group checks before it reads; `formerly=`
 call/     one call of a handler, and what becomes of its records: done, a retry, or a dead letter
 commit/   stores what is done: the offset, and the notes in its metadata

@@ -31,6 +31,7 @@ CONCURRENCY_MAX = 1_000
 BATCH_MAX = 10_000
 DELIVERY_LIMIT = 5
 """Default of `delivery_limit` for a handler with `dlq`."""
+BROADCAST_OPTIONS = ("timeout_s", "drain_s", "stuck_after_s")
 DECLARED_GROUPS: dict[str, set[str]] = {}
 """By topic, the groups of all apps of this process. Those of one module have the same service name."""
 
@@ -62,6 +63,17 @@ class SubscribeOptions(CommonOptions, total=False):
     """The options that a subscription keeps. `to` is the name of the topic."""
 
     to: str | None
+
+
+def check_broadcast(arguments: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
+    """Raise TypeError if `subscribe(broadcast=True)` has got another argument than `BROADCAST_OPTIONS`."""
+    for name, value in arguments.items():
+        is_given = name not in defaults or value != defaults[name]
+        if is_given and name not in BROADCAST_OPTIONS:
+            raise TypeError(
+                f"{name} cannot be combined with broadcast=True, which has no group, and takes only"
+                f" {', '.join(BROADCAST_OPTIONS)}. Fix: remove {name}, or replace broadcast=True by a group."
+            )
 
 
 class Subscription:

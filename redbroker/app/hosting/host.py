@@ -95,6 +95,7 @@ class Host:
             instance = Instance(self.declared, own_connection)
         else:
             instance = self.new_instance()
+        instance.restarts_failed_runners = True
         await self.start(instance, only_sends=True, for_thread=for_thread)
         try:
             yield

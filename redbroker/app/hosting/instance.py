@@ -32,6 +32,7 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import IMPORT_LOCK
+from redbroker.base.types import BROADCAST
 from redbroker.client.connection import preload_for_reading
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from redbroker.app.calls.probes import Probes
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
+    from redbroker.app.handlers.broadcast.broadcasts import Broadcasts
     from redbroker.app.handlers.runner import SubscriptionRunner
     from redbroker.app.hosting.declarer import Declarer
     from redbroker.app.hosting.restarts import RestartableRunner
@@ -107,6 +109,7 @@ class Instance:
         self._stored_by_children = Counter[str]()
         self._failed_in_children = Counter[str]()
         self._has_begun_work = False
+        self._broadcasts: Broadcasts | None = None  # None without such handlers
         self._declarer: Declarer | None = None
         self._may_declare_types = False
         self.restarts_failed_runners = False  # otherwise the caller watches the supervisor
@@ -173,7 +176,7 @@ class Instance:
         The caller claims the loop with `AppLoop.claim`. If a step fails, the earlier ones are undone. In a web server
         or with an outbox, this also returns if Redis is away, and the remaining steps follow when it is back.
 
-        only_sends  start no runners
+        only_sends  start no runners, except those of broadcast handlers
         for_thread  a blocking call starts the app in a background thread. Try only once to reach Redis, because that
                     call repeats the start itself
         """
@@ -189,6 +192,8 @@ class Instance:
                 from redbroker.app.hosting.django_caches import check_caches  # it imports Django
 
                 check_caches(settings.storage_url)
+            if self._declared.broadcasts:
+                self._broadcasts = self._create_broadcasts()
             if not only_sends:
                 self._import_runners()
                 stack.push_async_callback(SHARED_CONNECTIONS.close_all)
@@ -295,17 +300,13 @@ class Instance:
             "failure": None if self.failure is None else str(self.failure) or type(self.failure).__name__,
             "waiting": None if late_start is None else late_start.health(),
             "sending": {"stalls": send_stalls},
-            "subscriptions": [states[runner] for runner in self.handlers],
+            "subscriptions": [states[runner] for runner in (*self.handlers, *self._broadcast_runners)],
             "queues": [states[runner] for runner in self.jobs],
             "streams": None if self.streams is None else states[self.streams],
             "schema_waits": self._sender.schemas.problems(),
         }
-        # The app has started without Redis, so describe the runners that do not exist yet.
-        if self._waits_to_work:
-            waited_s = round(time.monotonic() - self._started_s, 1)
-            health["subscriptions"] = describe_waiting_subscriptions(self._declared.subscriptions, waited_s)
-            for part in self._parts:
-                health |= part.describe_waiting(waited_s)
+        if self.is_running and not self._has_begun_work:  # it has started without Redis
+            health |= self._describe_waiting_runners()
         for runner, state in states.items():
             if runner.kind == "outbox":
                 health["outbox"] = state
@@ -358,9 +359,19 @@ class Instance:
         return not self.only_sends and (self._declared.has_work or self.owns_event_loop)
 
     @property
-    def _waits_to_work(self) -> bool:
-        """Whether it runs, and its handlers, jobs and streams are still to begin."""
-        return self.is_running and not self.only_sends and not self._has_begun_work
+    def _broadcast_runners(self) -> list[Runner]:
+        return [runner for runner in self.runners if runner.kind == "broadcast"]
+
+    def _describe_waiting_runners(self) -> dict[str, Any]:
+        """Return the entries of `health` for the runners that do not exist yet."""
+        waited_s = round(time.monotonic() - self._started_s, 1)
+        subscriptions = [first for first, *_ in self._declared.broadcasts.values()]  # a topic has one runner
+        health: dict[str, Any] = {}
+        if not self.only_sends:
+            subscriptions = [*self._declared.subscriptions, *subscriptions]
+            for part in self._parts:
+                health |= part.describe_waiting(waited_s)
+        return health | {"subscriptions": describe_waiting_subscriptions(subscriptions, waited_s)}
 
     @property
     def _queue_part(self) -> Part:
@@ -393,7 +404,7 @@ class Instance:
         sender = self._sender
         wait_for = partial(wait_for_storage, settings, outage=outage)
         has_runners = bool(self._list_declared_reads() or declared.relay) and not self.only_sends
-        if has_runners or declared.config.application_id is not None:
+        if has_runners or declared.broadcasts or declared.config.application_id is not None:
             preload_for_reading()
         if not self._is_shared:
             await wait_for(lambda: stack.enter_async_context(self.connection))
@@ -427,6 +438,8 @@ class Instance:
             # A worker lists its topics also while its Redis is away, so wait for a request that needs Redis.
             with contextlib.suppress(KafkaError):  # no reason to stop: the runners wait as in any outage
                 await wait_for(self.connection.engine.load_renames)
+        if self._broadcasts is not None:  # before the hooks and the program, which may fill a cache
+            await wait_for(self._broadcasts.find_positions)
         if not self.only_sends:
             self._check_result_keys()
             for part in self._parts:
@@ -464,7 +477,7 @@ class Instance:
             if self._declared.has_streams:
                 groups.add(self._declared.application_id)
             if self.only_sends:
-                groups.clear()
+                groups &= {BROADCAST}
             reporter = self.producer._reporter
             self._declarer = Declarer(self._declared, self.connection, reporter, self.service_name, groups)
         self._declarer.store_if_due(flows)
@@ -477,6 +490,7 @@ class Instance:
         flows += [
             Flow(handler.topic.name, handler.group, handler.dlq or "") for handler in self._declared.subscriptions
         ]
+        flows += [Flow(topic, BROADCAST) for topic in self._declared.broadcasts]
         return flows
 
     async def _open_producer(self, *, can_go_on: bool) -> None:
@@ -525,7 +539,7 @@ class Instance:
                 await wait_for_storage(self.connection.settings, part.after_hooks)
 
     def _start_work(self, stack: contextlib.AsyncExitStack) -> None:
-        """Start the runners, unless the instance only sends, and log what it works on. `stack` stops them."""
+        """Start the runners that this instance has, and log what it works on. `stack` stops them."""
         if not self.only_sends:
             from redbroker.app.hosting.restarts import wait_for_positions
 
@@ -534,6 +548,9 @@ class Instance:
             stack.push_async_callback(self.stop_runners)
             self.start_runners()
             stack.push_async_callback(wait_for_positions, self._restartable_runners)
+        elif self._broadcasts is not None:
+            stack.push_async_callback(self.stop_runners)
+            self._run_runners(self._broadcasts.list_runner_factories())
         self._has_begun_work = True
         self._log_work(only_sends=self.only_sends)
 
@@ -615,6 +632,16 @@ class Instance:
             working.result()
 
     # --- steps of each start and stop ----------------------------------------------------------------------------
+
+    def _create_broadcasts(self) -> Broadcasts:
+        """Check the types that the broadcast handlers read, and return their part. It imports, as `_import_runners`."""
+        with IMPORT_LOCK:
+            from redbroker.app.handlers.broadcast.broadcasts import Broadcasts
+            from redbroker.app.hosting import restarts  # noqa: F401
+            from redbroker.app.sending import forwarded_ids  # noqa: F401
+        for name in self._declared.broadcasts:
+            self._declared.topics[name].check_types(drops_undecodable=True)
+        return Broadcasts(self._declared, self)
 
     def _import_runners(self) -> None:
         """Import the runners of the handlers and jobs that this instance has. A process that only sends needs none.
@@ -706,6 +733,8 @@ class Instance:
                 create_probes=self.create_probes,
             )
             factories.append(make_runner)
+        if self._broadcasts is not None:
+            factories += self._broadcasts.list_runner_factories()
         factories += self._queue_part.list_runner_factories()
         if declared.relay is not None:
             factories.append(declared.relay)
@@ -725,6 +754,8 @@ class Instance:
             work += f"; queues: {', '.join(queues)}"
         if groups and not only_sends:
             work += f"; groups: {', '.join(groups)}"
+        if self._declared.broadcasts:
+            work += f"; broadcast: {', '.join(self._declared.broadcasts)}"
         log.info("Storage: %s%s", format_storage_name(self.connection.settings.storage_url), work)
 
     async def _explain_slow_stop(self) -> None:

@@ -21,7 +21,7 @@ KEYWORDS = {
     for name, parameter in read_signature(TypedTopic.subscribe).parameters.items()
     if parameter.kind is parameter.KEYWORD_ONLY
 }
-NAMED_BY_THE_OVERLOADS = ("group", "batch", "batch_wait")
+NAMED_BY_THE_OVERLOADS = ("group", "broadcast", "batch", "batch_wait")
 
 
 def test_the_signature_has_the_declared_options_with_their_types() -> None:

@@ -1,0 +1,63 @@
+"""Finds where the broadcast handlers of a process begin to read. Nothing of that is stored in Redis."""
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.client.consumer.log_offsets import unwrap
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from redbroker.engine.interface import ClientEngine
+    from redbroker.engine.metadata.topic import Topic
+
+MARGIN_MS = 60_000
+"""A start that is looked up by its time begins so much earlier, because the clocks of other machines differ."""
+EPOCH_ZERO_MS = 1_767_225_600_000
+"""A leader epoch is the number of seconds from then to its beginning: see `engine/lua/lib/leader_epoch.lua`."""
+
+
+class Position(NamedTuple):
+    """The offset of the next record, and a leader epoch in which the log has reached it."""
+
+    offset: int
+    leader_epoch: int
+
+
+type Positions = dict[tuple[UUID, int], Position]
+"""By topic id and partition. A partition without an entry is newer than the process, and is read from its start."""
+
+
+async def load_ends(engine: ClientEngine, topic: Topic) -> Positions:
+    """Return the position after the last committed record of each partition. Raises KafkaError."""
+    results = await engine.log.bounds([(topic, index) for index in range(topic.partitions)])
+    positions: Positions = {}
+    for index, result in enumerate(results):
+        bounds = unwrap(result)
+        positions[topic.id, index] = Position(bounds.last_stable_offset, bounds.leader_epoch)
+    return positions
+
+
+async def move_back(engine: ClientEngine, topic: Topic, ends: Positions, time_ms: int) -> Positions:
+    """Return positions before all records that were appended since a past time. Raises KafkaError.
+
+    The log does not store when it has appended a record. So each position is the earlier of two: the first record with
+    a timestamp since then, and the first of a leader epoch that has begun since then. The latter has all that Redis has
+    appended since a restart or failover, even with old timestamps, as events have that were due during the outage.
+    """
+    since_ms = time_ms - MARGIN_MS
+    last_earlier_epoch = (since_ms - EPOCH_ZERO_MS) // 1000
+    indexes = range(topic.partitions)
+    first_records = await engine.log.find_time([(topic, index, since_ms) for index in indexes])
+    epoch_ends = await engine.log.epoch_end([(topic, index, last_earlier_epoch) for index in indexes])
+    positions: Positions = {}
+    for index in indexes:
+        end = ends[topic.id, index]
+        offsets = [end.offset]
+        if first_record := unwrap(first_records[index]):
+            offset, _timestamp, _leader_epoch = first_record
+            offsets.append(offset)
+        epoch_end_offset = unwrap(epoch_ends[index]).end_offset
+        if epoch_end_offset >= 0:  # otherwise no epoch has begun since, or it is Apache Kafka, which counts them
+            offsets.append(epoch_end_offset)
+        positions[topic.id, index] = Position(min(offsets), end.leader_epoch)
+    return positions
