@@ -64,6 +64,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         first            log start offset; `start` is then the first offset in Redis
         tiered           first offset that is not in the bucket  tiered_written  `written` at this offset
         tiered_ms        when everything was last copied         copying         name of the object being written
+        replaced         how many objects erasures have replaced
         first_written    `written` where the oldest object begins; missing without one
         lost             first offset of those before `first` that were not deleted. Only if objects were missing in the
                          bucket when the log was restored from it

@@ -9,7 +9,7 @@ from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.engine import Engine
 
 if TYPE_CHECKING:
-    from redbroker.engine.extensions import Extensions
+    from redbroker.engine.extensions import BucketEraser, Extensions
     from redbroker.engine.janitor.janitor import QueueCleaner
     from redbroker.engine.janitor.retention import BucketRetention
     from redbroker.engine.log.partitions import ClosableTier
@@ -55,6 +55,12 @@ class AllFeatures:
             from redbroker.features.tier.retention import TieredRetention
 
         return TieredRetention(engine.storage, engine.log.partitions, engine.pressure)
+
+    def create_bucket_eraser(self, engine: Engine) -> BucketEraser:
+        with IMPORT_LOCK:
+            from redbroker.features.tier.erasing import BucketErasure
+
+        return BucketErasure(engine)
 
     def get_queue_cleaner(self, engine: Engine) -> QueueCleaner:
         with IMPORT_LOCK:

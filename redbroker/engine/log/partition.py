@@ -26,6 +26,7 @@ BATCH_BYTES_UNKNOWN = 1 << 20
 ENTRIES_MAX = 10_000
 NO_WATERMARK = (-1, b"")
 """The arguments of a script that has no high watermark to store."""
+type ObjectsVersion = tuple[int, int]
 
 
 class LogState(NamedTuple):
@@ -54,6 +55,8 @@ class LogState(NamedTuple):
     """The first offset in Redis. The records before it are in the bucket."""
     first_dirty_offset: int
     """The first offset that no compaction has rewritten."""
+    replaced_objects: int
+    """How many objects in the bucket erasures have replaced."""
     high_watermark: int
 
     @property
@@ -123,6 +126,7 @@ class Partition:
         "notified_end_offset",
         "pending_calls",
         "recent",
+        "replaced_objects",
         "seen_commits",
         "seen_end",
         "seen_epoch",
@@ -154,6 +158,7 @@ class Partition:
         self.first_open_offset = -1  # where the oldest open transaction begins; -1 without one
         self.newest_aborted = -1  # the offset of the newest marker that aborts a transaction; -1 without one
         self.first_dirty_offset = 0  # the first offset that no compaction has rewritten
+        self.replaced_objects = 0  # in the bucket, by erasures
         self.subscription = 0  # `Notifications.get_subscription` at the last read; 0: none
         self.loss_logged = False
         self.recent: Recent | None = None  # only in workers
@@ -199,9 +204,15 @@ class Partition:
         self.first_open_offset = state.first_open_offset
         self.newest_aborted = state.newest_aborted
         self.first_dirty_offset = state.first_dirty_offset
+        self.replaced_objects = state.replaced_objects
         self.batch_bytes = max(1, state.written // max(1, state.batches))
         self.batch_bytes_max = max(1, state.batch_bytes_max)
         self.updated_s = now
+
+    @property
+    def objects_version(self) -> ObjectsVersion:
+        """Changes whenever the same offsets may be in other objects of the bucket."""
+        return self.leader_epoch, self.replaced_objects
 
     @property
     def record_bytes(self) -> int:

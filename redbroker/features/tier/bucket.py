@@ -19,7 +19,7 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -150,6 +150,12 @@ class Bucket:
                 await asyncio.to_thread(shutil.rmtree, self._folder / prefix, ignore_errors=True)
         return count
 
+    async def delete_unfinished(self, prefix: str) -> None:
+        """Delete what killed uploads have left in the folder `prefix`. Only a local folder has such files."""
+        if self._folder:
+            async with self._guard_call(prefix):
+                await asyncio.to_thread(_delete_all_unfinished, self._folder / prefix)
+
     async def _delete(self, paths: Sequence[str]) -> None:
         """Delete objects with one request. Raises MissingObject if one is missing, except on S3."""
         async with self._guard_call(paths[0]):
@@ -158,7 +164,7 @@ class Bucket:
                 await asyncio.to_thread(_delete_unfinished, [self._folder / path for path in paths])
             await store.delete_async(paths)
 
-    async def list(self, prefix: str, after: str = "") -> AsyncIterator[Page]:
+    async def list(self, prefix: str, after: str = "") -> AsyncGenerator[Page]:
         """Yield pages of the objects in the folder `prefix` and below, sorted by path, that come after `after`."""
         async with self._guard_call(prefix):
             store, _ = self._open()
@@ -356,6 +362,12 @@ def _delete_unfinished(paths: Iterable[Path]) -> None:
     """
     for path in paths:
         path.with_name(f"{path.name}#1").unlink(missing_ok=True)
+
+
+def _delete_all_unfinished(folder: Path) -> None:
+    """Delete all temporary files of `obstore` in a folder."""
+    for path in folder.glob("*#[0-9]*"):
+        path.unlink(missing_ok=True)
 
 
 def _sync_to_disk(file: Path, folder: Path) -> None:

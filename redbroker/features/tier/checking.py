@@ -25,7 +25,7 @@ from redbroker.features.tier.log_object import HEAD_BYTES, DamagedObject, check_
 from redbroker.features.tier.objects import LogObject, format_partition_path, format_topics_path
 from redbroker.features.tier.parts import PART_BLOCKS
 from redbroker.features.tier.reading import load_head
-from redbroker.features.tier.restoring import add_names, parse_names
+from redbroker.features.tier.restoring import add_names, adopt_rewritten, parse_names
 
 if TYPE_CHECKING:
     from redbroker.engine.log.partition import OwnPartitions, Partition
@@ -200,7 +200,7 @@ class Checking:
         ]
 
     async def check(self, topic: Topic, partition_index: int) -> CheckResult:
-        """Compare the objects of one partition with what Redis knows. Restore names that Redis has evicted.
+        """Compare the objects of one partition with what Redis knows. Restore names that Redis has lost.
 
         Redis is read before and after the listing of the bucket, because workers copy and delete meanwhile. The result
         is empty if the partition has no log.
@@ -214,6 +214,9 @@ class Checking:
         if before is not None and any(find_gaps(before, before)):
             await add_names(self._storage, keys, topic.id, parse_names(list(sizes)))
             before = await self._load_redis_view(topic, keys)
+        if before is not None:
+            unlisted = [log_object for name, log_object in before.objects.items() if name not in sizes]
+            await adopt_rewritten(self._storage, keys, topic.id, unlisted, parse_names(list(sizes)))
         after = await self._load_redis_view(topic, keys)
         if before is None or after is None:
             return CheckResult()

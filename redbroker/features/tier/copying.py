@@ -241,8 +241,7 @@ class Copying:
         has_lease = await self._storage.run(script("tier_write", LUA), (keys.state, keys.janitor), (*lease_args, name))
         if not has_lease:
             return False
-        await self._bucket.put(path, data)
-        await self._verify(path, data)
+        await upload_object(self._bucket, path, data)
         data.release()
         # Reuse the buffer only after a success. After an error, a thread of the upload may still read from it.
         self._buffers.append(buffer)
@@ -253,6 +252,8 @@ class Copying:
             (*lease_args, name, first_offset, last_offset, log_object.written, int(has_more_records)),
         )
         if not recorded:
+            # If the object was discarded, it may have records that are erased by now. So it is due at once.
+            await self._storage.call(keys.waste, "ZADD", keys.waste, "XX", 0, name)
             log.warning("%s: another worker copies this partition, or its records were deleted.", partition.name)
             return False
         self._stats.copied_objects += 1
@@ -295,11 +296,13 @@ class Copying:
             first_offset = page[-1].marker + 1
         return ranges
 
-    async def _verify(self, path: str, data: memoryview) -> None:
-        """Read an object back from the bucket. Raise KafkaError if it differs from `data`."""
-        for start in range(0, len(data), VERIFIED_BYTES):
-            read_back = await self._bucket.get(path, start, min(start + VERIFIED_BYTES, len(data)))
-            if crc32c(read_back) != crc32c(data[start : start + VERIFIED_BYTES]):
-                raise KafkaError(
-                    ErrorCode.KAFKA_STORAGE_ERROR, f"The bucket returned other bytes of {path} than were written."
-                )
+
+async def upload_object(bucket: Bucket, path: str, data: memoryview) -> None:
+    """Write an object, and read it back from the bucket. Raise KafkaError if it differs from `data`."""
+    await bucket.put(path, data)
+    for start in range(0, len(data), VERIFIED_BYTES):
+        read_back = await bucket.get(path, start, min(start + VERIFIED_BYTES, len(data)))
+        if crc32c(read_back) != crc32c(data[start : start + VERIFIED_BYTES]):
+            raise KafkaError(
+                ErrorCode.KAFKA_STORAGE_ERROR, f"The bucket returned other bytes of {path} than were written."
+            )

@@ -1,7 +1,8 @@
 """The objects of partitions, as far as this process has looked them up.
 
 They are known for one leader epoch: after a failover or a restart, Redis may have lost the end of the log. The same
-offsets then have other records, and other objects.
+offsets then have other records, and other objects. An erasure replaces objects, too. In both cases,
+`Partition.objects_version` changes.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,7 +16,7 @@ from redbroker.features.tier.objects import LogObject
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.log.partition import ObjectsVersion, Partition
     from redbroker.engine.storage import Storage
 
 PAGE = 64
@@ -32,14 +33,14 @@ async def load_objects(
 
     If Redis does not know that object, call `restore` and read once more. The result may then still begin later.
     """
-    objects = await _read_objects(storage, partition, offset, count)
+    objects = await read_objects(storage, partition, offset, count)
     if objects and objects[0].first_offset <= offset:
         return objects
     await restore(partition)
-    return await _read_objects(storage, partition, offset, count)
+    return await read_objects(storage, partition, offset, count)
 
 
-async def _read_objects(storage: Storage, partition: Partition, offset: int, count: int) -> list[LogObject]:
+async def read_objects(storage: Storage, partition: Partition, offset: int, count: int) -> list[LogObject]:
     """Return up to `count` objects that Redis names for a partition, and that end at or after this offset."""
     key = partition.keys.objects
     names = await storage.call(key, "ZRANGE", key, offset, "+inf", "BYSCORE", "LIMIT", 0, count)
@@ -53,18 +54,18 @@ class Listing:
     def __init__(self, storage: Storage, restore: Restore) -> None:
         self._storage = storage
         self._restore = restore
-        # By partition and leader epoch. Each list is sorted, and can have gaps.
-        self._cache: LruCache[tuple[Partition, int], list[LogObject]] = LruCache(CACHED_MAX, len)
+        # By partition and version. Each list is sorted, and can have gaps.
+        self._cache: LruCache[tuple[Partition, ObjectsVersion], list[LogObject]] = LruCache(CACHED_MAX, len)
 
     def find(self, partition: Partition, offset: int) -> LogObject | None:
         """Return the object that has this offset if it is cached, without asking Redis; otherwise None."""
-        cached = self._cache.use((partition, partition.leader_epoch)) or []
+        cached = self._cache.use((partition, partition.objects_version)) or []
         index = bisect_right(cached, offset, key=attrgetter("first_offset")) - 1
         return cached[index] if index >= 0 and offset <= cached[index].last_offset else None
 
     async def look_up(self, partition: Partition, offset: int) -> LogObject:
         """Ask Redis for the object with this offset, and cache it with the next ones. Raises KafkaError without one."""
-        epoch = partition.leader_epoch
+        version = partition.objects_version
         objects = await load_objects(self._storage, partition, offset, PAGE, self._restore)
         if not objects or objects[0].first_offset > offset:
             raise KafkaError(
@@ -73,9 +74,9 @@ class Listing:
                 " check`.",
             )
         # Replace the cached objects in the range of the loaded ones, which keeps the list sorted.
-        cached = list(self._cache.use((partition, epoch)) or [])
+        cached = list(self._cache.use((partition, version)) or [])
         start = bisect_left(cached, objects[0].first_offset, key=attrgetter("first_offset"))
         end = bisect_right(cached, objects[-1].last_offset, key=attrgetter("first_offset"))
         cached[start:end] = objects
-        self._cache.keep((partition, epoch), cached)
+        self._cache.keep((partition, version), cached)
         return objects[0]

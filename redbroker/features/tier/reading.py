@@ -30,7 +30,7 @@ from redbroker.features.tier.searching import SearchedTier
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.log.partition import ObjectsVersion, Partition
     from redbroker.engine.storage import Storage
     from redbroker.features.tier.bucket import Bucket
     from redbroker.features.tier.restoring import Restoring
@@ -50,6 +50,8 @@ FIRST_BYTES = 262_144
 HEADS_MAX = 100_000
 """How many blocks and aborted transactions the heads in memory can have together: about 20 MB."""
 ATTEMPTS = 2
+RENAMES_MAX = 5
+"""So often, one load follows an object to another name."""
 WARN_AGAIN_S = 60.0
 
 
@@ -75,8 +77,8 @@ class TierReader(SearchedTier):
         self._parts: LruCache[tuple[str, int], Part] = LruCache(
             settings.tier_cache_bytes, lambda part: memoryview(part.data.obj).nbytes
         )
-        # By partition, leader epoch and the offset that a reader needs.
-        self._offset_loads: Loads[tuple[Partition, int, int], Part] = Loads()
+        # By partition, version of its objects, and the offset that a reader needs.
+        self._offset_loads: Loads[tuple[Partition, ObjectsVersion, int], Part] = Loads()
         self._part_requests: Loads[tuple[str, int], Part] = Loads()  # by path and index of the part
         self._head_requests: Loads[str, Head] = Loads()
         self._request_slots = asyncio.Semaphore(REQUESTS_MAX)
@@ -106,7 +108,7 @@ class TierReader(SearchedTier):
         Otherwise begin to load them, and return a future that ends when the next call will have a result. The error of
         a failed load is returned, not raised.
         """
-        key = partition, partition.leader_epoch, offset
+        key = partition, partition.objects_version, offset
         loaded = self._offset_loads.get_outcome(key)
         if isinstance(loaded, KafkaError):
             return loaded
@@ -147,7 +149,7 @@ class TierReader(SearchedTier):
                 bytes_left -= len(part.data)
                 offset = part.next_offset
                 continue
-            key = partition, partition.leader_epoch, offset
+            key = partition, partition.objects_version, offset
             if key not in self._offset_loads:
                 self._offset_loads.start(key, self._load(partition, offset))
             log_object = self._listing.find(partition, offset)
@@ -168,16 +170,23 @@ class TierReader(SearchedTier):
     async def _load(self, partition: Partition, offset: int) -> Part:
         """Load and return the part (a piece of an object, of about 4 MiB) that has this offset.
 
-        If the bucket lacks the object, its cached name may be outdated, for example after retention. So the name is
-        read from Redis again, once. A KafkaError is counted and logged before it is raised.
+        If the bucket lacks the object, its name may be outdated: in the cache, after retention or an erasure; or in
+        Redis, if that has lost the result of an erasure. A KafkaError is counted and logged before it is raised.
         """
         try:
             log_object = self._listing.find(partition, offset) or await self._listing.look_up(partition, offset)
-            try:
-                return await self._load_part_of_object(self._format_path(partition, log_object), offset)
-            except MissingObject:
-                log_object = await self._listing.look_up(partition, offset)
-                return await self._load_part_of_object(self._format_path(partition, log_object), offset)
+            for _ in range(RENAMES_MAX):
+                try:
+                    return await self._load_part_of_object(self._format_path(partition, log_object), offset)
+                except MissingObject:
+                    missing_object = log_object
+                    log_object = await self._listing.look_up(partition, offset)
+                    if log_object == missing_object:
+                        await self._restoring.restore_name(partition, missing_object)
+                        log_object = await self._listing.look_up(partition, offset)
+                    if log_object == missing_object:
+                        raise
+            return await self._load_part_of_object(self._format_path(partition, log_object), offset)
         except KafkaError as error:
             self._stats.note_failure("read", error)
             self._warn(partition, offset, error)

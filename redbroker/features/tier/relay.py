@@ -34,7 +34,7 @@ from redbroker.features.tier.searching import SearchedTier
 from redbroker.wire.records import iter_batch_headers
 
 if TYPE_CHECKING:
-    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.log.partition import ObjectsVersion, Partition
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.metadata.workers import Workers
@@ -76,8 +76,8 @@ class RelayedTier(SearchedTier):
         self._notifications = notifications
         self._prefix = settings.key_prefix
         self._reads_channel = MetaKeys(settings.key_prefix).reads
-        # By partition, leader epoch, offset and number of bytes.
-        self._reads: Loads[tuple[Partition, int, int, int], TierRecords] = Loads()
+        # By partition, version of its objects, offset and number of bytes.
+        self._reads: Loads[tuple[Partition, ObjectsVersion, int, int], TierRecords] = Loads()
         self._channel = b""  # where the responses arrive
         self._requests: dict[bytes, Request] = {}  # by token
         self._request_slots = asyncio.Semaphore(AT_ONCE)
@@ -93,7 +93,7 @@ class RelayedTier(SearchedTier):
         Otherwise ask for them, and return a future that ends when the next call will have a result.
         """
         nbytes = min(nbytes, BYTES_MAX)
-        key = (partition, partition.leader_epoch, offset, nbytes)
+        key = (partition, partition.objects_version, offset, nbytes)
         outcome = self._reads.get_outcome(key)
         if outcome is not None:
             return outcome

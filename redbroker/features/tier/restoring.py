@@ -7,6 +7,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import aclosing
 from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.storage import Storage
-    from redbroker.features.tier.bucket import Bucket
+    from redbroker.features.tier.bucket import Bucket, Page
     from redbroker.features.tier.snapshots import Snapshots
 
 log = logging.getLogger(__name__)
@@ -200,6 +201,21 @@ async def add_names(storage: Storage, keys: PartitionKeys, topic_id: UUID, objec
     return missing_before
 
 
+async def adopt_rewritten(
+    storage: Storage, keys: PartitionKeys, topic_id: UUID, missing: Iterable[LogObject], listed: Iterable[LogObject]
+) -> None:
+    """Let the log use a `listed` object in place of each `missing` one whose name differs only in the token.
+
+    An erasure has replaced such an object, and Redis has lost that: in a restart, or because it is from a backup.
+    """
+    listed_by_content = {log_object._replace(token=""): log_object for log_object in listed}
+    for log_object in missing:
+        rewritten = listed_by_content.get(log_object._replace(token=""), log_object)
+        if rewritten != log_object:
+            args = (topic_id.hex, str(log_object), str(rewritten))
+            await storage.run(script("tier_adopt", LUA), (keys.state, keys.objects), args)
+
+
 class Restoring:
     """Restores single partitions for a worker, when a client needs them."""
 
@@ -226,6 +242,15 @@ class Restoring:
             self._running[partition] = task
             task.add_done_callback(lambda task: self._forget_task(partition, task))
         return await await_shielded(task)
+
+    async def restore_name(self, partition: Partition, missing: LogObject) -> None:
+        """If an erasure has replaced an object that the log still uses, let the log use the new one."""
+        folder = format_partition_path(self._cluster_id, partition.topic.id, partition.name.partition)
+        name_without_token = str(missing._replace(token=""))
+        async with aclosing(self._bucket.list(folder, after=folder + name_without_token)) as pages:
+            first_page: Page = await anext(pages, [])
+        listed = parse_names([path for path, _ in first_page])
+        await adopt_rewritten(self._storage, partition.keys, partition.topic.id, [missing], listed)
 
     def _forget_task(self, partition: Partition, task: asyncio.Task[bool]) -> None:
         """Remove a task that has ended. Retrieve its error, or asyncio would log it if no caller waits any more."""

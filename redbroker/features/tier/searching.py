@@ -43,23 +43,20 @@ class SearchedTier:
 
     async def find_max_time(self, partition: Partition, first_offset: int) -> TimedOffset | None:
         """Return the record with the largest timestamp in the bucket, from `first_offset` on, or None."""
-        latest_in_first_object = None
-        newest_object = None
-        newest_ms = -2  # less than the -1 of records without a timestamp
-        async for log_object in self._iterate_objects(partition, first_offset):
-            if log_object.first_offset < first_offset:  # the timestamp in its name may be that of a deleted record
+        # The timestamp in a name is only a limit: that record may have been deleted or erased.
+        objects = [log_object async for log_object in self._iterate_objects(partition, first_offset)]
+        latest: TimedOffset | None = None
+        for log_object in sorted(objects, key=_rank_object, reverse=True):
+            if latest is not None and _rank_record(latest) >= _rank_object(log_object):
+                break
+            max_timestamp, _ = _rank_object(log_object)
+            record = await self._search_object(partition, log_object, max_timestamp, first_offset)
+            if record is None:
                 batches = [batch async for batch in self._iterate_batches(partition, log_object, first_offset)]
-                latest_in_first_object = find_latest_record(batches, first_offset)
-                continue
-            max_timestamp = log_object.max_timestamp if log_object.timed else -1
-            if max_timestamp > newest_ms:
-                newest_object = log_object
-                newest_ms = max_timestamp
-        if newest_object is None:
-            return latest_in_first_object
-        if latest_in_first_object is not None and latest_in_first_object.timestamp >= newest_ms:
-            return latest_in_first_object
-        return await self._search_object(partition, newest_object, newest_ms, first_offset)
+                record = find_latest_record(batches, first_offset)
+            if record is not None and (latest is None or _rank_record(record) > _rank_record(latest)):
+                latest = record
+        return latest
 
     async def _iterate_objects(self, partition: Partition, first_offset: int) -> AsyncIterator[LogObject]:
         """Yield the objects with records that are only in the bucket, from `first_offset` on."""
@@ -98,3 +95,14 @@ class SearchedTier:
             for batch in split_batches(records.slice):
                 yield batch
             offset = records.slice.next_offset
+
+
+def _rank_record(record: TimedOffset) -> tuple[int, int]:
+    """Return what makes a record the latest one: the larger timestamp, and then the smaller offset."""
+    return record.timestamp, -record.offset
+
+
+def _rank_object(log_object: LogObject) -> tuple[int, int]:
+    """Return the highest rank that a record of an object can have."""
+    max_timestamp = log_object.max_timestamp if log_object.timed else -1
+    return max_timestamp, -log_object.first_offset

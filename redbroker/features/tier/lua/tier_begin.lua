@@ -29,6 +29,11 @@ if not copied then
   redis.call('HSET', state, 'first', log_start, 'tiered', copied, 'tiered_written', trimmed, 'tiered_ms', copied_ms)
 end
 
+if copied == log_end and copied_written ~= written then -- an erasure has changed the size of batches before their copy
+  allow_when_full(state)
+  redis.call('HSET', state, 'tiered_written', written)
+end
+
 local confirmed_end = high_watermark(log_end, epoch, confirmed, replicas, watermark_epoch, watermark)
 local ready, held = math.min(confirmed_end, tonumber(stable or log_end)), confirmed_end < tonumber(log_end) and 1 or 0
 if ready <= tonumber(copied) then return {0, held} end
