@@ -50,6 +50,8 @@ Partition: rb:{TOPIC:PARTITION}:…
         end_tombstones   a state can have that count here instead. The next compaction sets it to 0
         dirty_since      when the janitor first saw a batch that is not compacted, see lua/dirty_bytes.lua
         horizons         "<offset>:<ms> …": tombstones before this offset were compacted at this time
+        erased           the offset after the last batch that an erasure has changed, see erasure/records.py
+        scrubbed         `start` at the last erasure: the stream has no bytes of batches that were trimmed before
         resent           "<first>-<last> …": offsets of dead letters that were resent or dismissed
         dismissed        "<first>-<last> …": those of them that were dismissed
         mirrored         exists after `redbroker mirror finish`: no mirror may append any more
@@ -75,8 +77,8 @@ Partition: rb:{TOPIC:PARTITION}:…
                           before sender <id>           -> "<number> <time, s>": its last call of lua/store_events.lua
     times        zset     "<last offset, 16 digits>:<written>", scored by the largest timestamp up to there;
                           one entry per 64 batches or MiB
-    janitor      hash     the lease to compact the partition: `holder`, and its end, `until`
-    compacted    stream   the log that a compaction writes, with the same IDs; it replaces `log` at the end
+    janitor      hash     the lease to rewrite the log: `holder`, and its end, `until`
+    compacted    stream   the log that a compaction or an erasure writes; it replaces `log` at the end
     compacted_times  zset  the same for `times`
     resending    string   the lease to resend the dead letters of a topic, in partition 0: "<end, ms> <holder>"
     tail         channel  "<next> <written>" after each append

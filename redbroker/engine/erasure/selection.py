@@ -65,6 +65,23 @@ def erase_from_batch(
     return ErasedBatch(filler, erased_offsets)
 
 
+def split_off_filler(batch: bytes, last_offset: int) -> list[tuple[int, bytes]]:
+    """Return a batch that ends with its last record, and a filler for any offsets after it; each with its last offset.
+
+    Without decoding a batch, nobody could see that a group at these offsets has nothing left to read in it.
+    """
+    header = read_header(batch)
+    payload = decompress(header.codec, memoryview(batch)[HEADER_BYTES : header.nbytes], RECORDS_BYTES_MAX)
+    records = list(iter_slices(payload, header.count))
+    last_delta = records[-1].offset_delta
+    free_count = header.last_offset_delta - last_delta
+    if not free_count:
+        return [(last_offset, batch)]
+    shorter_batch = build_batch_from_slices(header._replace(last_offset_delta=last_delta), payload, records)
+    filler = build_filler_batch(header.max_timestamp, last_delta=free_count - 1)
+    return [(last_offset - free_count, shorter_batch), (last_offset, filler)]
+
+
 def _has_origin(payload: bytes, record: Slice, selection: Selection) -> bool:
     """Return whether a record has one of the headers in `selection.origins`, or the selection needs none."""
     if not selection.origins:

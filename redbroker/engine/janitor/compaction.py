@@ -1,18 +1,14 @@
 """Compaction: keeps only the newest record of each key. Kept records keep their offsets.
 
-Redis cannot change entries inside a stream. So the kept batches are written to a second stream with the same IDs, which
-then replaces the log:
+The kept batches are written to a second stream with the same IDs, which then replaces the log (`rewrite.py`):
 
     log        │ clean: compacted before │ dirty │ newest batches          │ ◄─ appends continue
                  1. read the dirty keys: key -> newest offset, as many as fit into compaction_keys_bytes_max
     compacted  │ 2. the kept batches of both    │ 3. copied inside Redis  │
                  4. compact_swap.lua copies the last batches and renames the stream, in one step
 
-Readers and producers do not notice it: IDs, leader epochs, log start and log end stay. Before step 4 the log does not
-change. If a worker stops earlier, the next one deletes the second stream.
-
-Each step checks the lease and the replication id of the master. So after a pause or a failover, nothing is written.
-There is no WAIT: a replica that has the result also has everything that was written before it.
+Readers and producers do not notice it: IDs, leader epochs, log start and log end stay. There is no WAIT: a replica
+that has the result also has everything that was written before it.
 
 A consumer must have `delete.retention.ms` to read a tombstone after the records that it deletes are gone. `horizons`
 stores for that: "<first offset after the compacted part>:<time of the compaction>".
@@ -29,17 +25,15 @@ consumers can read them without a marker.
 
 import asyncio
 import logging
-import secrets
 import time
 from array import array
 from bisect import bisect_left
-from collections.abc import AsyncIterator
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.janitor.aborted import AbortedTransactions
-from redbroker.engine.log.partitions import parse_entry, parse_last_offset
+from redbroker.engine.janitor.rewrite import COPIES_MAX, COPY_BYTES, COPY_ENTRIES, THREAD_BYTES, LeaseLost, Rewrite
 from redbroker.engine.scripts import script
 from redbroker.wire.compression import NONE, decompress
 from redbroker.wire.markers import build_filler_batch
@@ -55,47 +49,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-READ_BYTES = 262_144
-WRITE_BYTES = 262_144
-WRITE_BATCHES = 128
-COPY_BYTES = 524_288
-COPY_ENTRIES = 200
 INDEX_BATCHES = 64
 INDEX_BYTES = 1 << 20
 INDEX_PAGE = 500
-COPIES_MAX = 1_000_000
-SLICE_S = 0.001
 SLICE_RECORDS = 256
 KEY_BYTES = 200
 """The memory of one key in the dictionary: its digest, its offset, and their overhead."""
 DIGEST_BYTES = 16
 HORIZONS_MAX = 64
-THREAD_BYTES = 65_536
-"""A compressed batch larger than this is decompressed in a thread."""
-
-
-class LeaseLost(Exception):
-    """Another worker has the lease, or Redis failed over: nothing more may be written."""
-
-
-class Lease(NamedTuple):
-    """The reply of take_lease.lua: the state of the partition when the compaction starts."""
-
-    now_ms: int
-    replication_id: bytes
-    log_start_offset: int
-    last_stable_offset: int
-    written: int
-    trimmed: int
-    cleaned: int
-    """The first offset after the part that earlier compactions have cleaned."""
-    cleaned_written: int
-    horizons: bytes
-    max_timestamp_offset: int
-    young_offset: int
-    """From here on, batches were appended within `min.compaction.lag.ms`, even if their timestamps are older."""
-    waited_ms: int
-    """For how long dirty batches have waited, or -1."""
 
 
 class Horizon(NamedTuple):
@@ -111,21 +72,6 @@ class IndexEntry(NamedTuple):
     max_timestamp: int
     last_offset: int
     kept_bytes: int
-
-
-class Pacer:
-    """Limits a long computation to a share of the event loop's time, in slices of a millisecond."""
-
-    def __init__(self, share: float) -> None:
-        self._sleep_ratio = (1 - share) / share
-        self._started_s = time.perf_counter()
-
-    async def pause(self) -> None:
-        """Sleep if the caller has worked for more than `SLICE_S`, long enough to keep it within its share."""
-        worked_s = time.perf_counter() - self._started_s
-        if worked_s > SLICE_S:
-            await asyncio.sleep(worked_s * self._sleep_ratio)
-            self._started_s = time.perf_counter()
 
 
 def digest_key(key: bytes) -> bytes:
@@ -152,27 +98,17 @@ def _build_placeholder(batch: bytes) -> bytes:
     return batch if header.control else build_filler_batch(header.max_timestamp)
 
 
-class Compaction:
+class Compaction(Rewrite):
     """One compaction of one partition. Create it and await `run()`."""
 
     def __init__(
         self, storage: Storage, partitions: Partitions, partition: Partition, settings: Settings, stats: JanitorStats
     ) -> None:
-        self._storage = storage
-        self._partitions = partitions
-        self._partition = partition
-        self._settings = settings
+        super().__init__(storage, partitions, partition, settings)
         self._stats = stats
-        self._keys = partition.keys
-        self._holder = secrets.token_hex(16)
-        self._pacer = Pacer(settings.compaction_cpu_share)
         self._aborted = AbortedTransactions()
         # For each key: its newest offset times two, plus one for a tombstone. One integer needs the least memory.
         self._newest_by_key: dict[bytes, int] = {}
-        self._last_written_id = b""  # the last ID of the second stream
-        self._last_read_id = b""  # the last ID of the log that was processed
-        self._unwritten: list[Any] = []  # ID, batch, ID, batch …
-        self._unwritten_bytes = 0
         self._kept_bytes = 0
         self._kept_batches = 0
         self._index: list[IndexEntry] = []
@@ -181,25 +117,17 @@ class Compaction:
         self._max_timestamp_kept = False
         self._ends_wait = False
         self._has_swapped = False
-        self._renewed_s = 0.0
 
     async def run(self) -> bool:
         """Take the lease and compact once. Return True if not all keys fitted, so that another compaction must follow.
 
         Return False also if another process has the lease, or if it is lost. Raises KafkaError.
         """
-        keys = self._keys
-        topic = self._partition.topic
         await self._partitions.confirm(self._partition)  # without readers, records with acks=1 may be unconfirmed
-        watermark = self._partitions.get_watermark_arguments(self._partition)
-        args = (topic.hex, self._holder, self._lease_ms, topic.min_compaction_lag_ms, *watermark)
-        is_taken, *lease_fields = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
-        if not is_taken:
+        if not await self._take_lease():
             return False
         self._stats.leases_taken += 1
         started_s = time.monotonic()
-        self._renewed_s = started_s
-        self._lease = Lease._make(lease_fields)
         try:
             return await self._compact()
         except LeaseLost:
@@ -398,18 +326,7 @@ class Compaction:
         self._kept_batches += 1
         if self._kept_batches % INDEX_BATCHES == 0 or self._kept_bytes - indexed_bytes >= INDEX_BYTES:
             self._index.append(IndexEntry(self._max_timestamp, last_offset, self._kept_bytes))
-        self._unwritten += (entry_id, batch)  # two elements for each batch
-        self._unwritten_bytes += nbytes
-        if self._unwritten_bytes >= WRITE_BYTES or len(self._unwritten) >= 2 * WRITE_BATCHES:
-            await self._flush()
-
-    async def _flush(self) -> None:
-        """Write the buffered batches to the second stream, which will replace the log. Raises LeaseLost."""
-        if self._unwritten:
-            await self._run_step("compact_write", (self._keys.compacted,), (self._last_written_id, *self._unwritten))
-            self._last_written_id = self._unwritten[-2]  # the list alternates IDs and batches
-            self._unwritten = []
-            self._unwritten_bytes = 0
+        await self._write(entry_id, batch)
 
     # --- 3 and 4: the newest batches, and the swap -------------------------------------------------------------------
 
@@ -519,66 +436,6 @@ class Compaction:
         while len(needed) > HORIZONS_MAX:  # a missing one only means that some tombstones stay longer
             del needed[1::2]  # every second one
         return "".join(f"{offset}:{time_ms} " for offset, time_ms in needed)
-
-    # --- Redis -----------------------------------------------------------------------------------------------------
-
-    @property
-    def _lease_ms(self) -> int:
-        return self._settings.janitor_lease_ms
-
-    @property
-    def _lease_arguments(self) -> tuple[Any, ...]:
-        """The first arguments of each step, by which the script checks the lease."""
-        return self._partition.topic.hex, self._holder, self._lease_ms, self._lease.replication_id
-
-    async def _run_step(self, name: str, target_keys: tuple[bytes, ...], args: Any, *, reads_log: bool = False) -> Any:
-        """Run a script that checks and renews the lease, and writes to `target_keys`. Return its reply.
-
-        Raises LeaseLost if this compaction does not have the lease any more.
-        """
-        keys = (self._keys.state, self._keys.janitor, *target_keys)
-        if reads_log:
-            keys = (self._keys.log, *keys)
-        reply = await self._storage.run(script(name), keys, (*self._lease_arguments, *args))
-        has_lease = reply[0] if isinstance(reply, list) else reply
-        if not has_lease:
-            raise LeaseLost
-        self._renewed_s = time.monotonic()
-        return reply
-
-    async def _read_entries(self, first_offset: int, end_offset: int) -> AsyncIterator[tuple[bytes, int, bytes]]:
-        """Yield (ID, last offset, batch) from the batch with `first_offset` to the last one before `end_offset`.
-
-        The lease is renewed on the way, whenever a third of its time has passed.
-        """
-        partition = self._partition
-        log_key = self._keys.log
-        await self._partitions.load_epochs(partition, first_offset)
-        start_id: bytes | str = partition.format_start_id(first_offset)
-        while True:
-            count = partition.estimate_entry_count(READ_BYTES, self._settings.read_overshoot_bytes, time.monotonic())
-            entries = await self._storage.call(log_key, "XRANGE", log_key, start_id, "+", "COUNT", count)
-            for entry_id, fields in entries:
-                last_offset = parse_last_offset(entry_id)
-                if last_offset >= end_offset:
-                    return
-                yield entry_id, last_offset, parse_entry(entry_id, fields).batch
-                await self._pacer.pause()
-                if time.monotonic() - self._renewed_s > self._lease_ms / 3000:  # a third, in seconds
-                    # A write without batches only renews the lease.
-                    await self._run_step("compact_write", (self._keys.compacted,), (self._last_written_id,))
-            if not entries:
-                return
-            last_id, _ = entries[-1]
-            start_id = b"(" + last_id  # "(" excludes this ID
-
-    async def _release_lease(self) -> None:
-        """Release the lease. If that fails, it expires by itself."""
-        keys = self._keys
-        try:
-            await self._storage.run(script("release_lease"), keys.compaction, (self._holder,))
-        except KafkaError as error:
-            log.debug("%s: the lease could not be released and will expire: %s", self._partition.name, error)
 
 
 async def decompress_records(header: BatchHeader, batch: bytes) -> bytes:

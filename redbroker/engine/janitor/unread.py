@@ -207,13 +207,12 @@ class UnreadCounter:
             state = await self._shares.of(topic, partition.name.partition, group).describe()
             start = max(start, state.first_offset)
         letter_states = await load_partition_letter_states(self._storage, partition)
-        open_ranges = [(start, end)]
+        open_ranges = subtract_ranges([(start, end)], letter_states.closed.list_ranges())  # closed ones may be erased
         for position in positions:
             open_ranges = subtract_ranges(open_ranges, position.list_done(start, end))
         rest_start = max([start, *(position.known_end for position in positions)])
         records = count_offsets(clip_ranges(open_ranges, start, rest_start))
-        records += await self._count_records(partition, [(rest_start, end)])
-        records -= sum(letter_states.closed.count(*open_range) for open_range in open_ranges)
+        records += await self._count_records(partition, clip_ranges(open_ranges, rest_start, end))
         return UnreadRange("", start, end, records, is_exact=not topic.compacted, has_members=False, loss=DEAD_LETTERS)
 
     async def _is_dead_letter_topic(self, partition: Partition, offsets: range) -> bool:

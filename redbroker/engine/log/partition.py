@@ -57,6 +57,8 @@ class LogState(NamedTuple):
     """The first offset that no compaction has rewritten."""
     replaced_objects: int
     """How many objects in the bucket erasures have replaced."""
+    erased_end_offset: int
+    """The offset after the last batch that an erasure has changed."""
     high_watermark: int
 
     @property
@@ -111,6 +113,7 @@ class Partition:
         "batch_bytes_max",
         "confirmation_scheduled",
         "epoch_start_offset",
+        "erased_end_offset",
         "first_dirty_offset",
         "first_open_offset",
         "high_watermark",
@@ -159,6 +162,7 @@ class Partition:
         self.newest_aborted = -1  # the offset of the newest marker that aborts a transaction; -1 without one
         self.first_dirty_offset = 0  # the first offset that no compaction has rewritten
         self.replaced_objects = 0  # in the bucket, by erasures
+        self.erased_end_offset = 0  # the offset after the last batch that an erasure has changed
         self.subscription = 0  # `Notifications.get_subscription` at the last read; 0: none
         self.loss_logged = False
         self.recent: Recent | None = None  # only in workers
@@ -205,6 +209,7 @@ class Partition:
         self.newest_aborted = state.newest_aborted
         self.first_dirty_offset = state.first_dirty_offset
         self.replaced_objects = state.replaced_objects
+        self.erased_end_offset = state.erased_end_offset
         self.batch_bytes = max(1, state.written // max(1, state.batches))
         self.batch_bytes_max = max(1, state.batch_bytes_max)
         self.updated_s = now

@@ -34,7 +34,7 @@ from redbroker.engine.log.partitions import (
     split_batches,
     unpack_int32,
 )
-from redbroker.engine.log.recent import PROVEN_S
+from redbroker.engine.log.recent import PROVEN_S, TRUSTED_S
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -231,8 +231,8 @@ class PartitionRead:
         recent = self._recent
         if recent is None or now_s - recent.proven_s > PROVEN_S:
             return None
-        if partition.topic.compacted and self._offset < recent.proven_offset:
-            return None  # a compaction may have changed the records before the last append
+        if self._offset < recent.proven_offset and (partition.topic.compacted or self.state_age_s > TRUSTED_S):
+            return None  # a compaction or an erasure may have changed the records before the last append
         if not self._can_read_recent() or partition.first_open_offset >= 0:
             return None
         if self.read.leader_epoch not in (-1, recent.epoch):  # -1: the client knows no epoch
@@ -255,13 +255,14 @@ class PartitionRead:
         )
 
     def _can_read_recent(self) -> bool:
-        """Return whether the records are in memory, and neither a transaction nor a compaction concerns them."""
+        """Return whether the records are in memory, and no transaction, compaction or erasure concerns them."""
         recent = self._recent
         return (
             recent is not None
             and recent.epoch == self.partition.leader_epoch
             and recent.transactional_end <= self._offset
             and self.partition.first_dirty_offset <= self._offset
+            and self.partition.erased_end_offset <= self._offset
             and recent.has(self._offset)
             and self._max_bytes > 0
         )

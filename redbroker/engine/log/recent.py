@@ -1,7 +1,7 @@
 """The newest records, in the memory of a worker. Consumers that are nearly up to date receive them from here.
 
-During its leader epoch, only a compaction changes a batch below the high watermark. So a worker keeps the batches that
-it appends, and a read needs only the state of the log from Redis, not the records.
+During its leader epoch, only a compaction or an erasure changes a batch below the high watermark. So a worker keeps the
+batches that it appends, and a read needs only the state of the log from Redis, not the records.
 
     Recent    the newest batches of one partition, without gaps and of one leader epoch
       Run     | batch | batch | batch | · · · |     small batches are copied, one behind the other
@@ -35,6 +35,8 @@ from redbroker.wire.repeated import place_batches
 KEPT_S = 300.0
 PROVEN_S = 0.005
 """For this long after an append, its reply counts as the current state of the log, and readers need not ask Redis."""
+TRUSTED_S = 0.05
+"""That reply does not show an erasure. So for earlier batches, a read must have loaded the state within this time."""
 LARGE_BYTES = 16_384
 FRAME_SHARE = 4
 """A batch that is a smaller part of its frame is copied, because it would keep the whole frame in memory."""

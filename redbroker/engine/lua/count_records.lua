@@ -8,7 +8,7 @@
 -- One call reads a limited number of batches. The next call continues at `next_offset`, which is `limit` at the end. In
 -- a partition without transactions, and in the bucket, each offset counts as a record, so one call is enough. But if a
 -- mirror has copied the partition, the batches are read, because a mirror replaces the markers of Kafka's log. With
--- `gaps`, they are also read in the compacted part of the log.
+-- `gaps`, they are also read in the compacted part of the log. They are always read where records may be erased.
 --
 -- KEYS     log epochs state objects transactions aborted producers
 -- ARGV     offset:int limit:int gaps:int
@@ -22,8 +22,8 @@ local TRANSACTIONAL = 16 -- a bit in the attributes of a batch
 local CONTROL = 32 -- the bit of a marker
 local HEADER_BYTES = 61
 
-local local_start, written, batches, cleaned =
-  unpack(redis.call('HMGET', state, 'start', 'written', 'batches', 'cleaned'))
+local local_start, written, batches, cleaned, erased =
+  unpack(redis.call('HMGET', state, 'start', 'written', 'batches', 'cleaned', 'erased'))
 if offset < tonumber(local_start or 0) then -- the first record can only be in the bucket
   local offset_string = string.format('%.0f', offset)
   local object_name = redis.call('ZREVRANGEBYSCORE', objects, '(' .. offset_string, '-inf', 'LIMIT', 0, 1)[1]
@@ -36,7 +36,7 @@ local offset_string = string.format('%.0f', offset)
 local epoch = redis.call('ZREVRANGEBYSCORE', epochs, offset_string, '-inf', 'LIMIT', 0, 1)[1] or '0'
 local from_id = epoch .. '-' .. offset_string
 
-local has_gaps = gaps == 1 and cleaned and offset <= tonumber(cleaned)
+local has_gaps = (gaps == 1 and cleaned and offset <= tonumber(cleaned)) or offset < tonumber(erased or 0)
 if not has_gaps and redis.call('EXISTS', transactions) == 0 and not was_mirrored(producers) then
   local entry = redis.call('XRANGE', log, from_id, '+', 'COUNT', 1)[1]
   return {limit - offset, limit, entry and string.sub(entry[2][2], 1, HEADER_BYTES) or ''}
