@@ -462,6 +462,7 @@ class Admin(Blocking):
     trim = from_async(AsyncAdmin.trim)
     list_groups = from_async(AsyncAdmin.list_groups)
     describe_group = from_async(AsyncAdmin.describe_group)
+    wait_for_group = from_async(AsyncAdmin.wait_for_group)
     offsets = from_async(AsyncAdmin.offsets)
     seek = from_async(AsyncAdmin.seek)
     delete_group = from_async(AsyncAdmin.delete_group)

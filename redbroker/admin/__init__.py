@@ -14,6 +14,7 @@ What an operator asks:
     doctor/                          checks of Redis, of the settings and of the slots
     records/, trace/                 reads records; follows a key through all topics
     lag.py, lag_notes.py, counts.py  how far groups are behind, and how many records a topic has
+    catching_up.py, history.py       waits until a group has caught up; what a topic has lost of its beginning
     applications.py, services.py     the names of stream applications; members by their service
     rules.py, sizing.py              the rules of the cluster; what a topic costs
 

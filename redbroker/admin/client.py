@@ -15,15 +15,18 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, Unpack, cast
 from uuid import UUID
 
 from redbroker.admin import groups, topics
+from redbroker.admin.catching_up import wait_until_caught_up
 from redbroker.admin.cluster import RefusedError
 from redbroker.admin.effects import describe_effects
 from redbroker.admin.extensions import AdminExtensions
+from redbroker.admin.history import describe_seek
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.positions import Place, resolve_exact_offsets
+from redbroker.admin.positions import Place, Position, resolve_exact_offsets
 from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.command_lines import continue_message
+from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.secret import hide_locals
 from redbroker.base.types import TopicPartition
@@ -315,6 +318,17 @@ class Admin:
             lag_records=snapshot["lag"],
         )
 
+    async def wait_for_group(self, name: str, *, timeout_s: Duration = "1h") -> list[str]:
+        """Wait until a group has caught up, and return the names of the topics that it reads.
+
+        It has then finished all records but those of the last 5 seconds, and has no retries and no open dead letters.
+        A group that does not exist yet is awaited, too. After `timeout_s`, a TimeoutError says what is left.
+
+            await admin.wait_for_group("totals-v2", timeout_s="30m")
+        """
+        wait_s = parse_wait_s("timeout_s", timeout_s)
+        return await wait_until_caught_up(self._get_cluster(), name, wait_s)
+
     async def offsets(self, name: str) -> dict[TopicPartition, OffsetAndMetadata]:
         """Return the committed offsets of a group; for a queue, the first offsets that are not finished.
 
@@ -338,7 +352,8 @@ class Admin:
 
         Each position is an offset in the log, "start" or "end". For a time, use `Consumer.offsets_for_times`. Raises
         `KafkaError` with NON_EMPTY_GROUP if the group has members. A stream application needs `force`, and ignores
-        these offsets: its own are stored with its state. With "end", a queue also loses its delayed jobs.
+        these offsets: its own are stored with its state. With "end", a queue also loses its delayed jobs. With "start",
+        a warning is logged if the topic has lost its beginning.
 
             await admin.seek("billing", {TopicPartition("orders", 0): "start"})
         """
@@ -350,6 +365,8 @@ class Admin:
                 warnings = await describe_effects(
                     cluster, "seek", name, new_offsets, emptied=_list_emptied_partitions(offsets)
                 )
+                starts = {key: new_offsets[key] for key, place in _normalize_keys(offsets).items() if place == "start"}
+                warnings += await describe_seek(cluster, Position("start"), starts)
             with _log_on_success(warnings):
                 return await groups.seek(cluster, name, _normalize_keys(offsets), force=force)
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.admin import group_retries, groups, topics
 from redbroker.admin.effects import describe_effects
 from redbroker.admin.group_positions import load_noted_positions
+from redbroker.admin.history import describe_seek
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.rules.ranges import count_offsets
@@ -62,6 +63,7 @@ async def plan_seek(cluster: Cluster, name: str, position: Position, selectors: 
     offsets = groups.get_target_offsets(moves)
     removes_delayed = position.kind == "end"
     warnings = await describe_effects(cluster, "seek", name, offsets, emptied=offsets if removes_delayed else ())
+    warnings += await describe_seek(cluster, position, offsets)
     visible_retry_topics = list(filter(caller.sees_topic, retry_topics))
     passed_done_count, passed_open_count, replayed_done_count = await _count_done(cluster, name, moves)
     if replayed_done_count:

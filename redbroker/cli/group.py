@@ -11,7 +11,7 @@ from redbroker.admin.positions import Position
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import UsageError, suggest_similar_name
 from redbroker.base.logs import escape_controls
-from redbroker.base.units import format_count
+from redbroker.base.units import TIME_EXAMPLES, format_count, parse_time_ms
 from redbroker.cli.completion import complete_groups, complete_topics
 from redbroker.cli.dlq_shared import ForceOption
 from redbroker.cli.folding import should_fold
@@ -105,6 +105,39 @@ def describe(
             print_page(output, await load_description(cluster, name), partial(render, is_folded=is_folded))
 
     run_with_cluster(load_cluster_settings(storage), print_group)
+
+
+@app.command()
+def wait(
+    name: Name,
+    timeout: Annotated[
+        str, typer.Option("--timeout", metavar="TIME", help="Exit code 3 if it has not caught up after this time.")
+    ] = "1h",
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+) -> None:
+    """Wait until a group has caught up, for example before you switch to a table that it fills.
+
+    It has then finished all records but those of the last 5 seconds, and has no retries and no open dead letters.
+    A group that does not exist yet is awaited, too.
+    """
+    from redbroker.admin.catching_up import NotCaughtUpError, wait_until_caught_up
+    from redbroker.cli.lag import EXIT_TOO_FAR_BEHIND
+
+    timeout_ms = parse_time_ms(timeout)
+    if timeout_ms is None:
+        raise UsageError(f"--timeout takes a time such as {TIME_EXAMPLES}; not {timeout!r}")
+
+    async def wait_for_topics(cluster: Cluster) -> list[str]:
+        try:
+            return await wait_until_caught_up(cluster, name, timeout_ms / 1_000)
+        except NotCaughtUpError as error:
+            print(escape_controls(str(error)), file=sys.stderr)
+            raise typer.Exit(EXIT_TOO_FAR_BEHIND) from None
+
+    topics = run_with_cluster(load_cluster_settings(storage), wait_for_topics)
+    sentence = f"group {escape_controls(name)} has caught up in {', '.join(topics)}"
+    print_result(output, sentence, {"group": name, "topics": topics})
 
 
 @app.command()

@@ -52,6 +52,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         horizons         "<offset>:<ms> …": tombstones before this offset were compacted at this time
         erased           the offset after the last batch that an erasure has changed, see erasure/records.py
         scrubbed         `start` at the last erasure: the stream has no bytes of batches that were trimmed before
+        thinned          "<offset>:<ms>": retention has deleted records up to there, see janitor/thinning.py
         resent           "<first>-<last> …": offsets of dead letters that were resent or dismissed
         dismissed        "<first>-<last> …": those of them that were dismissed
         mirrored         exists after `redbroker mirror finish`: no mirror may append any more

@@ -102,16 +102,28 @@ class OnKafka(ThroughEngine):
         offsets = await self._load_offsets(group)
         topic_names = {topic for topic, _ in offsets} | _list_assigned_topics(group)
         existing_topics = self.get_topics()
-        lag = 0
+        total_lag = 0
+        rows = []
         for topic_name in topic_names:
             topic = existing_topics.get(topic_name)
             if topic is None:
                 continue
             for partition, bounds in enumerate(await load_all_bounds(self, topic)):
-                next_offset = max(bounds.log_start_offset, offsets.get((topic_name, partition), 0))
-                lag += max(0, bounds.high_watermark - next_offset)
+                committed = offsets.get((topic_name, partition))
+                end = bounds.high_watermark
+                lag = max(0, end - max(bounds.log_start_offset, committed or 0))
+                total_lag += lag
+                rows.append(
+                    {"topic": topic_name, "partition": partition, "committed": committed, "end": end, "lag": lag}
+                )
         members = [{"member": member.member_id, "client": member.client_id} for member in group.description.members]
-        return {"type": group.type, "state": group.description.group_state, "members": members, "lag": lag}
+        return {
+            "type": group.type,
+            "state": group.description.group_state,
+            "members": members,
+            "lag": total_lag,
+            "partitions": rows,
+        }
 
     async def load_bounds(
         self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False

@@ -54,6 +54,8 @@ TOPIC_READERS: Report[DeclarationsReport | None] = Report("topic.readers")
 """`DECLARATIONS` for one topic. It is None, and cheap, if no app has declared that it reads the topic."""
 TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
 """The offsets of the closed dead letters of each partition."""
+TOPIC_THINNED: Report[list[tuple[int, int, int]]] = Report("topic.thinned")
+"""Each partition that retention has thinned, with the fields of `Thinned`."""
 TOPIC_UNHANDLED: Report[list[UnhandledRow]] = Report("topic.unhandled")
 """The groups of handlers and the stream applications that are behind in the topic."""
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")

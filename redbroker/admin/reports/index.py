@@ -59,6 +59,7 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         bind(catalog.TOPIC_PARTITIONS, topics.load_partition_states),
         bind(catalog.TOPIC_MARKS, topics.load_letter_states),
         bind(catalog.TOPIC_RESENT, topics.load_closed_offsets),
+        bind(catalog.TOPIC_THINNED, topics.list_thinned),
         bind(catalog.TOPIC_UNHANDLED, unhandled.load_unhandled),
         bind(catalog.ALL_TOPICS_DELAYED_EVENTS, delayed_events.search_delayed_events),
         bind(catalog.GROUP_DEAD_LETTERS, dead_letters.load_group_dead_letters),

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, TypedDict, final
 
 from redbroker.admin.applications import StreamApplication, load_descriptions
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.janitor.thinning import load_thinned
 from redbroker.engine.log.dead_letter_states import load_partition_letter_states
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.values import build_static_configs
@@ -158,6 +159,14 @@ async def load_partition_states(engine: Engine, request: ReportRequest) -> list[
             leader_id = engine.workers.leader(topic.name, partition, request.listener).node_id
         states.append({"leader": leader_id, "memory": memory_bytes})
     return states
+
+
+async def list_thinned(engine: Engine, request: ReportRequest) -> list[tuple[int, int, int]]:
+    """Return (partition, end offset, timestamp) for each partition that has lost records behind an owed one."""
+    topic = await require_topic(engine, request)
+    partitions = [engine.log.partitions.get(topic, partition) for partition in range(topic.partitions)]
+    results = await asyncio.gather(*(load_thinned(engine.storage, partition) for partition in partitions))
+    return [(partition, thinned.end, thinned.time_ms) for partition, thinned in enumerate(results) if thinned.end]
 
 
 async def load_letter_states(engine: Engine, request: ReportRequest) -> list[list[str]]:

@@ -124,7 +124,7 @@ async def decode_group_backlog(
 
     backlog = Backlog(topic.name, subscription.group, records_max, decode)
     try:
-        group, positions = await _find_positions(cluster, subscription)
+        group, positions = await find_positions(cluster, subscription)
         for name in sorted(select_retry_topics_of(topic.name, group, cluster.get_topics())):
             async for records in read_unhandled(cluster, name, positions, backlog):
                 # Groups share a retry topic if its name is ambiguous.
@@ -248,7 +248,7 @@ async def load_schemas(topic: TypedTopic[Any, Any], records: Sequence[ConsumerRe
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The schema registry does not respond.") from None
 
 
-async def _find_positions(cluster: Cluster, subscription: Subscription) -> tuple[str, Positions]:
+async def find_positions(cluster: Cluster, subscription: Subscription) -> tuple[str, Positions]:
     """Return the group whose work a subscription continues, and its positions. Before a rename, that is `formerly`."""
     for group in subscription.group_names:
         positions = await load_positions(cluster, group)

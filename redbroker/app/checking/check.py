@@ -13,6 +13,7 @@ from redbroker.app.checking.backlog import (
 )
 from redbroker.app.checking.backlog_verdict import judge_backlog
 from redbroker.app.checking.disclosure import Disclosure
+from redbroker.app.checking.history import check_histories
 from redbroker.app.checking.idle_senders import check_idle_senders
 from redbroker.app.checking.pairs import check_pairs
 from redbroker.app.checking.parties import TopicParties, find_parties
@@ -62,6 +63,7 @@ async def check_app(
             results.append(judge_backlog(backlog, parties, disclosure))
             if parties is not None and (sample_result := judge_sample(backlog, parties, disclosure)):
                 results.append(sample_result)
+        results += await check_histories(cluster, declared)
     paired_topics = {result.topic for result in results if result.role != "backlog"}
     for topic in parties_by_topic.keys() - paired_topics:
         is_read = bool(parties_by_topic[topic].new_readers)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 MARKS = {"safe": "✓", "unknown": "?", "breaks": "✗"}
 """In the order of the output, so that the breaks are at the end of a pipeline's log."""
-JSON_KINDS = {"may_be_missing": "missing", "renamed": "missing", "may_take_default": "unknown"}
+JSON_KINDS = {"may_be_missing": "missing", "renamed": "missing", "may_take_default": "unknown", "deleted": "missing"}
 """The kinds that only the rules distinguish, each with the wider kind that users' scripts get for it."""
 SHOWN_FINDINGS_MAX = 10
 EXAMPLE_CHARACTERS_MAX = 300
@@ -62,7 +62,7 @@ def _format_result(result: Result) -> list[str]:
     details += [f"{number}. {step}" for number, step in enumerate(result.steps, start=1)]
     if result.verdict == "breaks" and findings[-1].example is NOT_SHOWN:
         details.append("To see the record and its whole error, add --show-values.")
-    elif result.verdict == "breaks":
+    elif result.verdict == "breaks" and findings[-1].kind != "deleted":
         example = json.dumps(findings[-1].example, ensure_ascii=False)
         if len(example) > EXAMPLE_CHARACTERS_MAX:
             example = example[:EXAMPLE_CHARACTERS_MAX] + "…"

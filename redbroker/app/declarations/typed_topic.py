@@ -325,6 +325,7 @@ class TypedTopic[K = bytes, V = bytes]:
         group: str | None = None,
         broadcast: bool = False,
         formerly: str | Literal[False] | None = None,
+        whole_history: bool = False,
         parallel_by_key: int = 1,
         concurrency: int | None = None,
         timeout_s: Duration | None = None,
@@ -358,6 +359,8 @@ class TypedTopic[K = bytes, V = bytes]:
                          dead letters and inbox rows of that name, as soon as no process reads this topic under it.
                          Without it, a renamed group does not start. False: the group is meant as a new one, as for a
                          rebuild. See docs/guides/groups.md
+        whole_history    the group needs every record since the topic was created, as for a read model. If one that it
+                         has not handled was deleted, it does not start, or stops. See docs/guides/read-models.md
         parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order,
                          except for keys that wait
         concurrency      handlers that run at once over all partitions of this process. Default: 16, or
@@ -414,6 +417,7 @@ class TypedTopic[K = bytes, V = bytes]:
         """
         options = handlers.SubscribeOptions(
             formerly=formerly,
+            whole_history=whole_history,
             parallel_by_key=parallel_by_key,
             concurrency=concurrency,
             timeout_s=timeout_s,

@@ -98,6 +98,9 @@ class Rebalances(RebalanceListener):
                 start = self._restart_positions[partition]
                 self._consumer.default_to_offset(partition, start.offset, leader_epoch=start.leader_epoch)
         retry_partitions = [partition for partition in partitions if partition.topic != self._subscription.topic.name]
+        if self._subscription.options["whole_history"]:  # and not at the log start, which may have moved by then
+            for partition in set(partitions).difference(retry_partitions):
+                self._consumer.default_to_offset(partition, 0)
         if retry_partitions:
             self._consumer.default_to_beginning(*retry_partitions)
 

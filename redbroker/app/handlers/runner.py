@@ -212,6 +212,8 @@ class SubscriptionRunner(Runner):
         topic = self.subscription.topic.name
         group = self.subscription.group
         self.consumer._fetcher.reset_exceptions = self._reset_limits  # where `auto_offset_reset` must skip nothing
+        if whole_history := self._group_start.whole_history:
+            self.consumer._fetcher.find_refusal = whole_history.find_refusal
         self.consumer.subscribe([topic], pattern=build_retry_pattern(topic, group), listener=self.rebalances)
         loops = [
             self.reader.run(),
@@ -311,7 +313,10 @@ class SubscriptionRunner(Runner):
 
     async def _load_and_handle(self, records: list[ConsumerRecord]) -> None:
         """Read the values of records from the log again, and handle those that are still there."""
-        if loaded := await self._loader.load(records):
+        loaded = await self._loader.load(records)
+        if len(loaded) < len(records):
+            await self._group_start.require_history()
+        if loaded:
             self.executor.begin_again()  # the time of loading is not part of the call
             await self._processor.process(loaded)
 

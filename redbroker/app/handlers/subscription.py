@@ -45,6 +45,7 @@ class CommonOptions(TypedDict, total=False):
     """
 
     formerly: str | Literal[False] | None
+    whole_history: bool
     parallel_by_key: int
     concurrency: int | None
     timeout_s: Duration | None
@@ -126,6 +127,8 @@ class Subscription:
         self._check_fast_recovery()
         self._check_inbox()
         self._check_settings()
+        if options["whole_history"]:
+            self._begin_at_start()
 
     def set_earlier_groups(self, names: list[str], first_name: str, *, is_former_reserved: bool) -> None:
         """Store what a run has found out at its start: the group's earlier names, and whether `formerly` is reserved.
@@ -237,6 +240,16 @@ class Subscription:
         """Raise SettingsError for a wrong setting of the consumer. For a misspelt name, it suggests arguments, too."""
         argument_names = {"group", "batch", "batch_wait", *self.options}
         build_configs(SubscriptionConfig, None, None, self.settings, shared=True, arguments=argument_names)
+
+    def _begin_at_start(self) -> None:
+        """Override the app's `auto_offset_reset` for `whole_history`. Raises if the handler sets another one."""
+        policy = self.settings.get("auto_offset_reset", "earliest")
+        if policy != "earliest":
+            raise ValueError(
+                f"whole_history and auto_offset_reset={policy!r} cannot be combined: the group begins at the first"
+                " record. Fix: remove one of them."
+            )
+        self.settings = {**self.settings, "auto_offset_reset": "earliest"}
 
     def check_handler(self) -> str | None:
         """Raise TypeError if the handler cannot handle these records.

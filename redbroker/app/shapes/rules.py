@@ -27,11 +27,12 @@ FindingKind = Literal[
     "forbidden",  # the reader rejects a field that it does not know
     "rejected",  # the reader rejects a value
     "renamed",  # a type of event or an answer seems to get a name that the other side does not know
+    "deleted",  # a group needs records that its topic no longer has. It is the only break without an example
     "unknown",  # anything else that is not proven to be safe
 ]
 """What was found. Verdicts depend only on this, so the sentence beside it can be reworded freely."""
 UNCERTAIN_KINDS: tuple[FindingKind, ...] = ("may_take_default", "unknown")
-"""These make a verdict "unknown". Each other kind is a break, and has an example."""
+"""These make a verdict "unknown". Each other kind is a break."""
 AVOIDABLE_KINDS: tuple[FindingKind, ...] = ("rejected", "may_be_missing")
 """The breaks that a sender's code can avoid without a change of its type: it need not send such a value."""
 

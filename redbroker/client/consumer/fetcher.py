@@ -34,13 +34,12 @@ from redbroker.client.consumer.partition_state import (
 from redbroker.client.consumer.skipped_records import log_skipped_records
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine import Engine
-from redbroker.engine.groups.offsets import UNSTABLE
+from redbroker.engine.groups.offsets import UNSTABLE, Committed
 from redbroker.engine.log.log import Bounds, EpochEnd, Read, ReadResult
 from redbroker.engine.mover_duties import MoverDuties
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
-    from redbroker.engine.groups.offsets import Committed
     from redbroker.engine.interface import ClientEngine
 
 
@@ -58,6 +57,7 @@ EXPLAIN_AFTER_S = 5.0
 EXPLAIN_AGAIN_S = 60.0
 DELETED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 FetchCommitted = Callable[[list[TopicPartition]], Awaitable["dict[TopicPartition, Committed]"]]
+FindRefusal = Callable[["dict[TopicPartition, Committed]"], Awaitable[KafkaError | None]]
 
 
 class ResetExceptions(Protocol):
@@ -112,6 +112,8 @@ class Fetcher:
         self.check_commits: Callable[[list[TopicPartition]], Awaitable[None]] | None = None
         """If set, it is awaited after a failover that has lost no polled record of a partition: commits may be lost."""
         self.reset_exceptions: ResetExceptions | None = None
+        self.find_refusal: FindRefusal | None = None
+        """If set, it gets the commits at which partitions begin, and deleted positions. A poll raises its result."""
         self._check_group_is_new = check_group_is_new
         """If given, the records that the first position of a partition skips are logged. It decides the level."""
         self.arrived = asyncio.Event()
@@ -198,6 +200,8 @@ class Fetcher:
                 is_group_new = await self._check_group_is_new()
             if not is_group_new and self.reset_exceptions is not None:
                 await self.reset_exceptions.load()  # which partitions are newer than the group, and must skip nothing
+            if await self._refuse({key: commit for key, commit in committed.items() if commit is not UNSTABLE}):
+                return
         except KafkaError as error:
             if error.code in ACCESS_ERRORS:  # a missing permission: `_retry_later` lets the next poll raise it
                 for state in existing:
@@ -215,6 +219,15 @@ class Fetcher:
         for chunk in split_into_chunks(states_with_versions, CONCURRENT_LOOK_UPS):
             await run_all(*(find(state, version) for state, version in chunk))
         self.arrived.set()
+
+    async def _refuse(self, positions: dict[TopicPartition, Committed]) -> bool:
+        """Return whether `find_refusal` objects to these positions. If so, the next poll raises its error."""
+        refusal = None if self.find_refusal is None else await self.find_refusal(positions)
+        if refusal is None:
+            return False
+        for partition in positions.keys() & self._partitions.keys():
+            self._raise_at_poll(self._partitions[partition], refusal)
+        return True
 
     async def _find_position(self, state: PartitionState, committed: Committed | None, *, is_group_new: bool) -> None:
         """Set a partition's position: as a seek has requested, or else to its committed offset, if it has one."""
@@ -553,6 +566,9 @@ class Fetcher:
             return
         state.log_start_offset = bounds.log_start_offset
         if state.position < bounds.log_start_offset:
+            is_refused = await self._refuse({state.partition: Committed(state.position, state.record_epoch)})
+            if is_refused or state.version != version:
+                return
             reason = f"the records from its position {state.position} to {bounds.log_start_offset - 1} were deleted"
             exceptions = self.reset_exceptions
             if exceptions is not None and exceptions.was_held_up(state.partition, bounds.log_start_offset):

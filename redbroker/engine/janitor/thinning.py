@@ -7,11 +7,13 @@ The log start cannot pass an owed record, so this is a compaction (`compaction.p
 copies all that stays. So it waits until it frees `GAIN_MIN` of the partition, which keeps its cost in proportion to the
 traffic.
 
+The log start does not show this loss, so the field `thinned` of the partition's state does (`admin/history.py`).
+
 Tiered topics need none: their old records leave Redis for the bucket.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.janitor.compaction import Compaction, IndexEntry, parse_horizons
 from redbroker.engine.janitor.owed import OPEN_LETTERS
@@ -37,6 +39,27 @@ GAIN_MIN_IF_FULL = 0.95
 LETTERS_PAUSE_MS = 86_400_000
 """Dead letters are thinned so often, whatever it frees: there may be a duty to erase those that are not kept."""
 STATE_FIELDS = ("start", "next", "written", "trimmed", "cleaned", "cleaned_written")
+
+
+class HoldsChanged(Exception):
+    """A group has joined or has moved back during a thinning."""
+
+
+class Thinned(NamedTuple):
+    """The offset after the last record that thinning has deleted, and the largest timestamp of those records."""
+
+    end: int = 0
+    time_ms: int = 0
+
+    def extend(self, other: Thinned) -> Thinned:
+        return Thinned(max(self.end, other.end), max(self.time_ms, other.time_ms))
+
+
+async def load_thinned(storage: Storage, partition: Partition) -> Thinned:
+    """Return how far a partition was thinned. Its `end` is 0 if it never was."""
+    key = partition.keys.state
+    stored = await storage.call(key, "HGET", key, "thinned")
+    return Thinned(*map(int, stored.split(b":"))) if stored else Thinned()
 
 
 async def find_due_range(
@@ -103,12 +126,18 @@ class Thinning(Compaction):
         self._expired_end = expired_end
         self._load_holds = load_holds
         self._holds: Holds = {}
-        self._has_removed = False
+        self._thinned = Thinned()
 
     @property
     def has_removed(self) -> bool:
         """Whether `run` has deleted expired records."""
-        return self._has_removed and self._has_swapped
+        return self._thinned.end > 0 and self._has_swapped
+
+    async def _compact(self) -> bool:
+        try:
+            return await super()._compact()
+        except HoldsChanged:  # the log stays as it is, and the next round of retention decides again
+            return False
 
     async def _read_keys(self, first_offset: int, end_offset_max: int) -> tuple[int, bool]:
         """Load what is owed. Return the offset at which the compaction ends, and whether another one must follow."""
@@ -125,10 +154,27 @@ class Thinning(Compaction):
 
         While the log start cannot move, retention sees only the batches that follow closely on an entry.
         """
+        if self._thinned.end:
+            await self._announce()
         if self._last_written_id:
             last_offset = parse_last_offset(self._last_written_id)
             self._index.append(IndexEntry(self._max_timestamp, last_offset, self._kept_bytes))
         await super()._swap(end_offset)
+
+    async def _announce(self) -> None:
+        """Store what is about to be deleted. Raises `HoldsChanged` if a group has come to need older records meanwhile.
+
+        A group first joins and then reads this field, and here the order is the reverse. So one sees the other.
+        """
+        earlier = await load_thinned(self._storage, self._partition)
+        await self._store_thinned(earlier.extend(self._thinned))
+        for name, position in (await self._load_holds()).items():
+            if name not in self._holds or position.offset < self._holds[name].offset:
+                await self._store_thinned(earlier)
+                raise HoldsChanged
+
+    async def _store_thinned(self, thinned: Thinned) -> None:
+        await self._run_step("mark_thinned", (), (f"{thinned.end}:{thinned.time_ms}",))
 
     async def _filter_batch(self, batch: bytes, last_offset: int, newest_offsets: array[int] | None) -> bytes | None:
         """Return the batch with only the records that stay, or None if none does. An undecodable batch stays whole."""
@@ -155,8 +201,9 @@ class Thinning(Compaction):
             offset = base_offset + record.offset_delta
             if not all(position.is_done(offset, record.key) for position in self._holds.values()):
                 owed_records.append(record)
+            else:
+                self._thinned = self._thinned.extend(Thinned(offset + 1, header.max_timestamp))
             await self._pacer.pause()
         if len(owed_records) == len(records):
             return batch
-        self._has_removed = True
         return build_batch_from_slices(header, self._payload, owed_records) if owed_records else None

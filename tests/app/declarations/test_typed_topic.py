@@ -47,6 +47,7 @@ def test_each_option_reaches_the_subscription() -> None:
         "dlq": "dead",
         "delivery_limit": 6,
         "fast_recovery": True,
+        "whole_history": True,
         "undecodable": "skip",
         "to": "invoices",
         "drain_s": 7,

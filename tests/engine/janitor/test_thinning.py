@@ -13,6 +13,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.janitor import retention
+from redbroker.engine.janitor.thinning import Thinning, load_thinned
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.rules.done_records import DoneRecords, format_done, name_key
@@ -122,6 +123,26 @@ async def test_under_steady_traffic_the_log_has_all_that_is_needed_and_stays_sma
     compactions = engine.janitor.stats.compactions
     await engine.janitor.trim()
     assert engine.janitor.stats.compactions == compactions  # without traffic, nothing is read again
+
+
+async def test_a_group_that_joins_during_a_thinning_loses_nothing(
+    engine: Engine, valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await create_orders(engine, "billing")
+    for _ in range(10):
+        await append(engine, topic, [b"ann"], round(time.time() * 1000) - 30 * DAY_MS)
+    await commit_all_but(engine, "billing", 10, [0])
+    flush = Thinning._flush
+
+    async def join_and_flush(thinning: Thinning) -> None:
+        await run_handler(engine, "totals")
+        await flush(thinning)
+
+    monkeypatch.setattr(Thinning, "_flush", join_and_flush)
+    await engine.janitor.trim()
+    assert await engine.groups.get("totals") is not None
+    assert await read_offsets(valkey.url) == list(range(10))
+    assert (await load_thinned(engine.storage, engine.log.partitions.get(topic, 0))).end == 0
 
 
 async def test_markers_and_aborted_records_go_and_only_a_group_without_a_hold_has_a_loss(

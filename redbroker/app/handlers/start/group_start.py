@@ -21,6 +21,7 @@ from redbroker.base.progress import DueStep
 if TYPE_CHECKING:
     from redbroker.app.handlers.start.former_name import FormerName
     from redbroker.app.handlers.start.takeover import Takeover
+    from redbroker.app.handlers.start.whole_history import WholeHistory
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.base.types import TopicPartition
     from redbroker.client.clock import Clock
@@ -46,6 +47,7 @@ class GroupStart:
         self._clock = clock
         self._former_name = None if subscription.formerly is None else self._make_former_name(subscription.formerly)
         self._rollback = Rollback(subscription, self._make_takeover)
+        self.whole_history = self._make_whole_history() if subscription.options["whole_history"] else None
         self._linked_names: list[str] = []
         """The names whose work the group takes back, as after a rollback. `prepare` loads them."""
         self._running_lookup: DueStep | None = None
@@ -53,7 +55,7 @@ class GroupStart:
 
     @contextlib.asynccontextmanager
     async def prepare(self) -> AsyncIterator[None]:
-        """Wait until the group may begin, and raise if its name seems wrong. It joins and leaves within the block.
+        """Wait until the group may begin, and raise if it must not. It joins and leaves within the block.
 
         With `formerly=`, it first takes over the work of its old name. That name is then reserved: it cannot read the
         topic until the block ends.
@@ -65,8 +67,15 @@ class GroupStart:
             self._subscription.set_earlier_groups(names.earlier, names.first, is_former_reserved=is_reserved)
             self._linked_names = names.linked  # their work is taken back later, as after the rollback of a rename
             await self._repeat_until_answered(self._refuse_shared_name)
+            if not self._linked_names:  # these may have newer offsets for the group
+                await self.require_history()
             await self._repeat_until_answered(self._check_if_new)
             yield
+
+    async def require_history(self) -> None:
+        """With `whole_history`, raise if records after the group's commits were deleted."""
+        if self.whole_history is not None:
+            await self._repeat_until_answered(self.whole_history.require)
 
     def list_watches(self) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines that run beside the handlers. One raises if the group must stop."""
@@ -99,6 +108,12 @@ class GroupStart:
         from redbroker.app.handlers.start.former_name import FormerName
 
         return FormerName(self._make_takeover(name))
+
+    def _make_whole_history(self) -> WholeHistory:
+        """Return the part for the option `whole_history`. It is imported only now, as `_make_takeover` explains."""
+        from redbroker.app.handlers.start.whole_history import WholeHistory
+
+        return WholeHistory(self._connection, group=self._subscription.group, topic=self._subscription.topic.name)
 
     def _make_takeover(self, name: str) -> Takeover:
         """Return what gives the group the work of another name. Few groups need it, and it loads many modules."""

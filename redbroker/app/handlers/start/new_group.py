@@ -5,6 +5,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from redbroker.admin.moments import format_time
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.base.units import format_count
@@ -42,18 +43,31 @@ async def log_old_records(engine: ClientEngine, topic_name: str, config: Consume
     if topic is None or config.auto_offset_reset in ("latest", "none"):  # the consumer logs what `latest` skips
         return
     record_count = 0
+    oldest_note = ""
     with suppress(KafkaError, TimeoutError):
         async with asyncio.timeout(LOOKUP_S):
             record_count = await _count_offsets(engine, topic, config.reset_duration_ms, now_ms)
+            oldest_note = await _describe_oldest(engine, topic)
     if record_count:
         log.info(
-            "Group %r is new in %s, and handles up to %s: auto_offset_reset is %s. To let a renamed group continue"
-            ' instead, add formerly="ITS_LAST_NAME".',
+            "Group %r is new in %s, and handles up to %s: auto_offset_reset is %s.%s To let a renamed group"
+            ' continue instead, add formerly="ITS_LAST_NAME".',
             config.group_id,
             topic_name,
             format_count(record_count, "old record"),
             config.auto_offset_reset,
+            oldest_note,
         )
+
+
+async def _describe_oldest(engine: ClientEngine, topic: Topic) -> str:
+    """If a topic has lost its beginning, return a space and a sentence with the time of its oldest record."""
+    results = await engine.log.bounds([(topic, index) for index in range(topic.partitions)], fail_fast=True)
+    if not any(value_or_raise(bounds).log_start_offset for bounds in results):
+        return ""
+    matches = await engine.log.find_time([(topic, index, 0) for index in range(topic.partitions)], fail_fast=True)
+    times = [match[1] for match in map(value_or_raise, matches) if match]
+    return f" The oldest record that the topic still has is from {format_time(min(times))}." if times else ""
 
 
 async def _count_offsets(engine: ClientEngine, topic: Topic, age_ms_max: int | None, now_ms: int) -> int:
