@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.erasure.selection import Selection, erase_from_batch
+from redbroker.engine.erasure.selection import ErasedBatch, Selection, erase_from_batch, split_off_filler
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.partitions import StoredBatch, split_batches
 from redbroker.engine.log.recent import Slice
@@ -36,7 +36,7 @@ from redbroker.features.tier.copying import upload_object
 from redbroker.features.tier.listing import read_objects
 from redbroker.features.tier.log_object import HEAD_BYTES, DamagedObject, Head, ObjectWriter, check_blocks
 from redbroker.features.tier.objects import LogObject, create_token, format_partition_path
-from redbroker.features.tier.owner import OWNED, Owner
+from redbroker.features.tier.owner import OWNED, WAITING, Owner
 from redbroker.features.tier.parts import PART_BLOCKS
 from redbroker.features.tier.reading import load_head
 from redbroker.features.tier.restoring import parse_names
@@ -91,8 +91,15 @@ class BucketErasure:
             ownership = await owner.compare()
         except KafkaError as error:
             raise _build_error(partition, f"{error.message.rstrip('.')}. {ELSEWHERE}") from None
+        if ownership == WAITING:
+            raise _build_error(partition, " ".join((*owner.explain(ownership), "fix: repeat the erasure then")))
         if ownership != OWNED:
             raise _build_error(partition, " ".join(owner.explain(ownership)))
+        # In its first minutes, a cluster has no owner token. Then only this shows that a folder is not the workers'.
+        has_objects = await engine.storage.call(keys.objects, "EXISTS", keys.objects)
+        if has_objects and engine.cluster_id not in await self._bucket.list_folders():
+            fix = "fix: run this where the folder of the workers is mounted"
+            raise _build_error(partition, f"{self._bucket.url} has no object of this cluster. {fix}. {ELSEWHERE}")
         return PartitionFolder(engine, self._bucket, partition)
 
 
@@ -172,22 +179,13 @@ class PartitionFolder:
         return range(state.log_start_offset, state.local_start_offset)
 
     async def _list_objects(self) -> dict[LogObject, bool]:
-        """Return the objects that the bucket lists or the log uses, each with whether the log uses it.
-
-        Raises KafkaError if the log has objects, and the folder has none: it may be another one than that of workers.
-        """
+        """Return the objects that the bucket lists or the log uses, each with whether the log uses it."""
         in_log: list[LogObject] = []
         offset = 0
         while page := await read_objects(self._storage, self._partition, offset, NAMES_AT_ONCE):
             in_log += page
             offset = page[-1].last_offset + 1
         listed = parse_names(list(await self._bucket.list_sizes(self._path)))
-        if in_log and not listed:
-            raise _build_error(
-                self._partition,
-                f"{self._bucket.url} has none of its objects. fix: run this where the folder of the workers is mounted."
-                f" {ELSEWHERE}",
-            )
         return dict.fromkeys(listed, False) | dict.fromkeys(in_log, True)
 
     # --- one object ----------------------------------------------------------------------------------------------
@@ -200,7 +198,7 @@ class PartitionFolder:
         """Yield the offsets of the selected records in an object. Raises MissingObject if it is gone."""
         head = await self._load_head(log_object)
         async for stored in self._iterate_batches(log_object, head):
-            if erased := erase_from_batch(stored.batch, stored.base_offset, selection, end_offset):
+            if erased := self._erase_from_batch(log_object, stored, selection, end_offset):
                 for offset in erased.offsets:
                     yield offset
 
@@ -216,10 +214,15 @@ class PartitionFolder:
             head = await self._load_head(log_object)
             writer = ObjectWriter(head.topic_id, head.partition, head.leader_epoch)
             async for stored in self._iterate_batches(log_object, head):
-                erased = erase_from_batch(stored.batch, stored.base_offset, selection, end_offset)
-                writer.add(erased.batch if erased else stored.batch, stored.base_offset, stored.next_offset)
-                if erased:
-                    erased_offsets += erased.offsets
+                erased = self._erase_from_batch(log_object, stored, selection, end_offset)
+                if erased is None:
+                    writer.add(stored.batch, stored.base_offset, stored.next_offset)
+                    continue
+                erased_offsets += erased.offsets
+                base_offset = stored.base_offset
+                for last_offset, batch in split_off_filler(erased.batch, stored.next_offset - 1):
+                    writer.add(batch, base_offset, last_offset + 1)
+                    base_offset = last_offset + 1
             data, _ = writer.finish(head.aborted)
             try:
                 await upload_object(self._bucket, f"{self._path}{rewritten}", data)
@@ -238,6 +241,21 @@ class PartitionFolder:
                 raise _build_error(partition, "a failover or a long pause has interrupted it. fix: repeat the erasure")
             await self._bucket.delete([f"{self._path}{log_object}"])
         return rewritten, erased_offsets
+
+    def _erase_from_batch(
+        self, log_object: LogObject, stored: StoredBatch, selection: Selection, end_offset: int | None
+    ) -> ErasedBatch | None:
+        """Call `erase_from_batch`. Its error says where the batch is."""
+        try:
+            return erase_from_batch(stored.batch, stored.base_offset, selection, end_offset)
+        except KafkaError as error:
+            name = self._partition.name
+            raise _build_error(
+                self._partition,
+                f"the batch at offset {stored.base_offset} cannot be decoded, so it may have this key. {error.message}"
+                " fix: delete its object with all records before it, and repeat the erasure after an hour: redbroker"
+                f" topic trim {name.topic} -p {name.partition} --before {log_object.last_offset + 1}",
+            ) from error
 
     async def _load_head(self, log_object: LogObject) -> Head:
         try:
