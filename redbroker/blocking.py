@@ -460,6 +460,7 @@ class Admin(Blocking):
     configs = from_async(AsyncAdmin.configs)
     alter_configs = from_async(AsyncAdmin.alter_configs)
     trim = from_async(AsyncAdmin.trim)
+    erase_key = from_async(AsyncAdmin.erase_key)
     list_groups = from_async(AsyncAdmin.list_groups)
     describe_group = from_async(AsyncAdmin.describe_group)
     wait_for_group = from_async(AsyncAdmin.wait_for_group)

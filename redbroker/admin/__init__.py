@@ -25,6 +25,7 @@ What an operator changes. These modules check the permissions and the guards, an
     forgetting.py, group_retries.py  a group forgets a topic; the retry topics of a group
     renaming/                        `group rename` and `formerly=`. visible_renames.py lists past renames
     dead_letters/, skipped_events/   send records again. repeats.py warns first, letter_closers.py stores what was sent
+    erasure/                         `topic erase`: removes the records of a key, and their copies
     giving_up.py                     gives up a waiting record. giving_up_outcome.py also waits for the result
     acls.py, users.py, quotas.py     who may do what, and how much
     problems.py                      dismisses a problem

@@ -18,6 +18,7 @@ from redbroker.admin import groups, topics
 from redbroker.admin.catching_up import wait_until_caught_up
 from redbroker.admin.cluster import RefusedError
 from redbroker.admin.effects import describe_effects
+from redbroker.admin.erasure.request import Erasure, encode_key
 from redbroker.admin.extensions import AdminExtensions
 from redbroker.admin.history import describe_seek
 from redbroker.admin.lookups import find_topic
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Admin",
     "ClusterDescription",
+    "Erasure",
     "GroupDescription",
     "GroupListing",
     "PartitionDescription",
@@ -288,6 +290,20 @@ class Admin:
             warnings = await describe_effects(cluster, "trim", name="", offsets=new_starts, emptied=emptied)
             with _log_on_success(warnings):
                 return await topics.trim(cluster, new_starts, force=force, emptied=emptied)
+
+    async def erase_key(self, name: str, key: Any, *, dry_run: bool = False) -> Erasure:
+        """Erase the records of one key from a topic, with their retries, dead letters and delayed events.
+
+        Pass the key as you send it, or as bytes if it has a schema or a serializer of your own. All other offsets stay.
+        With `dry_run`, it only counts. It takes some seconds, and can be repeated after an error. Raises ValueError for
+        an empty key, and `KafkaError` with POLICY_VIOLATION for a queue or an internal topic.
+
+            erasure = await admin.erase_key("orders", "ann")
+            print(erasure.total, erasure.remaining)  # `total` is 0 if no record has the key
+        """
+        keys = encode_key(key)
+        async with self._use_cluster() as cluster:
+            return await cluster.erase_key(await find_topic(cluster, name), keys, dry_run=dry_run)
 
     # --- groups ------------------------------------------------------------------------------------------------
 

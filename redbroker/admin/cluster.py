@@ -10,6 +10,7 @@ from redbroker.base.errors import UsageError
 
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
+    from redbroker.admin.erasure.request import Erasure
     from redbroker.admin.extensions import AdminExtensions, QueueChange
     from redbroker.admin.reports import PartitionRange
     from redbroker.admin.reports.catalog import Report
@@ -158,6 +159,9 @@ class Cluster(Protocol):
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
         """Delete the records before an offset of each partition. Returns the new log start offsets."""
+
+    async def erase_key(self, topic: Topic, keys: Collection[bytes], *, dry_run: bool) -> Erasure:
+        """Erase the records that have one of these forms of a key, and their copies. `dry_run` only counts them."""
 
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
         """Cancel the delayed jobs of these partitions, and return their number. With `queue`, only of that queue.

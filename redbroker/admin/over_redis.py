@@ -28,6 +28,7 @@ from redbroker.engine.metadata.configs import list_queue_topics, queue_of
 from redbroker.engine.rules.share_group import ShareGroup
 
 if TYPE_CHECKING:
+    from redbroker.admin.erasure.request import Erasure
     from redbroker.admin.extensions import AdminExtensions, QueueChange
     from redbroker.admin.reports import PartitionRange
     from redbroker.admin.reports.catalog import Report
@@ -224,6 +225,12 @@ class OverRedis(Cluster):
                 "delete messages", failure=first_errors[name], topic=name, partitions=partitions
             )
         return results
+
+    async def erase_key(self, topic: Topic, keys: Collection[bytes], *, dry_run: bool) -> Erasure:
+        from redbroker.admin.erasure.erasing import Eraser  # few processes ever need it
+
+        eraser = Eraser(self, topic, keys)
+        return await (eraser.preview() if dry_run else eraser.erase())
 
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
         partitions_by_topic = defaultdict[str, list[int]](list)

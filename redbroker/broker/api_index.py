@@ -92,4 +92,5 @@ INDEX: Mapping[int, Entry] = {
     21075: Entry("store_declarations", 0, 0),
     21076: Entry("produce_delayed", 0, 0),
     21077: Entry("witness", 0, 0),
+    21079: Entry("erase_key", 0, 0),
 }

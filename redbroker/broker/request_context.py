@@ -278,6 +278,12 @@ class RequestContext(Caller):
             self._record_decision(Event.DENIED, permission, name, rule=rule)
         return False
 
+    def sees_topic(self, name: str) -> bool:
+        return self.allows(Permission.DESCRIBE_TOPIC, name, quiet=True)
+
+    def sees_group(self, name: str) -> bool:
+        return self.allows(Permission.DESCRIBE_GROUP, name, quiet=True)
+
     def allows_any(self, permission: Permission) -> bool:
         """Return True if there can be a resource on which the client has the permission. This is not audited."""
         return self.broker.authorizer.allows_any(self.session, permission)

@@ -14,7 +14,7 @@ from redbroker.admin.wording import format_size
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
-from redbroker.cli import copy
+from redbroker.cli import copy, erase
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.folding import FoldOption, describe_folded, should_fold
 from redbroker.cli.output import print_json, print_result, print_rows
@@ -417,3 +417,6 @@ def trim(
         return [{"partition": topic_partition.partition, "start": start} for topic_partition, start in starts.items()]
 
     print_rows(run_with_cluster(settings, apply_trim), output)
+
+
+app.command()(erase.erase)

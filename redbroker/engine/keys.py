@@ -144,7 +144,8 @@ Transactional id: rb:{x:ID}:…
 
 Cluster: rb:{meta}:…
 
-    topics         hash     topic name -> JSON {id, partitions, configs, created_ms}; `delayed_events` after the first
+    topics         hash     topic name -> JSON {id, partitions, configs, created_ms}; `delayed_events` after the first,
+                            and `erased_ms` after an erasure
     deleted        hash     topic id -> JSON {name, partitions, created_ms}, until its logs are deleted
     configs        hash     dynamic broker config -> value
     group_configs  hash     <config>:<group> -> value

@@ -96,7 +96,7 @@ async def alice(worker: DirectWorker, caplog: pytest.LogCaptureFixture) -> Alice
     return Alice(worker, caplog)
 
 
-async def test_every_change_has_a_line(alice: Alice) -> None:
+async def test_every_change_has_a_line(alice: Alice, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = alice.worker.engine
     new = {"name": "orders", "num_partitions": 1, "replication_factor": -1, "assignments": [], "configs": []}
     assert await alice("CreateTopics", topics=[new]) == "create topic orders 1"
@@ -117,6 +117,10 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     assert "canary" not in await alice("IncrementalAlterConfigs", **brokers)
     before = [{"name": "orders", "partitions": [{"partition_index": 0, "offset": 0}]}]
     assert await alice("DeleteRecords", topics=before) == "delete messages orders orders:0=0"
+    monkeypatch.setattr("redbroker.broker.state.erasures.WAIT_S", 30)
+    erasure = {"topic": "auto", "request_id": "1", "keys": [{"key": b"ann"}]}
+    assert not await alice("EraseKey", **erasure, dry_run=True)
+    assert await alice("EraseKey", **erasure, dry_run=False) == "erase key auto 0 0 0 0"
 
     assert "add ACL" in await alice("CreateAcls", creations=[ACL])
     assert "remove ACL" in await alice("DeleteAcls", filters=[ACL_FILTER])

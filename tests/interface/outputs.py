@@ -70,6 +70,8 @@ topic describe Copy-1
 topic config Copy-1
 topic add-partitions Copy-1 --to 5
 topic copy Orders Copy-2
+topic erase Orders --key ann --dry-run
+topic erase Orders --key ann --yes
 topic trim Orders --before end --yes
 topic delete Copy-1 Copy-2 --yes
 queue empty Mails --yes

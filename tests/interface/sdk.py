@@ -20,6 +20,7 @@ FUNCTIONS = {"processing": "redbroker.client.tracing"}
 """Functions of other modules that the documentation names."""
 PACKAGES = (
     "redbroker.admin.client",
+    "redbroker.admin.erasure.request",
     "redbroker.app",
     "redbroker.client",
     "redbroker.features.jobs.app",

@@ -148,14 +148,14 @@ async def _ends_with_dead_letter(cluster: Cluster, topic: Topic) -> bool:
     """Return whether the last record of the partition with the latest timestamp is a dead letter."""
     results = await cluster.load_bounds(topic, range(topic.partitions), fail_fast=True)
     logs = {partition: result for partition, result in enumerate(results) if not isinstance(result, KafkaError)}
-    if not logs:
-        return False
-    newest_partition = max(logs, key=lambda partition: logs[partition].max_timestamp)
-    log = logs[newest_partition]
-    if log.high_watermark == log.log_start_offset:
-        return False
-    record = await read_nearest_record(cluster, topic, newest_partition, log.high_watermark - 1, step=-1)
-    return record is not None and parse_dead_letter(topic, newest_partition, record) is not None
+    for partition in sorted(logs, key=lambda partition: -logs[partition].max_timestamp):
+        log = logs[partition]
+        if log.high_watermark == log.log_start_offset:
+            return False
+        record = await read_nearest_record(cluster, topic, partition, log.high_watermark - 1, step=-1)
+        if record is not None or not topic.erased_ms:  # an erasure can have emptied a partition
+            return record is not None and parse_dead_letter(topic, partition, record) is not None
+    return False
 
 
 Span = tuple[dict[int, int], dict[int, int]]

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Literal
 
 from redbroker.admin.records.payload import Payload
 from redbroker.base.errors import KafkaError
+from redbroker.engine.groups.dead_letter_topics import FILLERS_MAX
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.wire.records import read_header
 
@@ -24,7 +25,7 @@ async def read_nearest_record(
     Return None if there is no record, or if it cannot be read or decoded. No error is raised, because callers look into
     many topics, and one damaged batch must not stop them.
     """
-    for _ in range(MARKERS_SKIPPED_MAX):
+    for _ in range(FILLERS_MAX if topic.erased_ms else MARKERS_SKIPPED_MAX):
         read = Read(topic, partition, offset, max_bytes=1)  # a read returns at least one batch
         [result] = await cluster.read([read], max_bytes=1)
         if not isinstance(result, ReadResult) or not result.batches:

@@ -1,11 +1,13 @@
 """A cluster for a process with a Kafka login. The worker checks the permissions, and writes the audit log."""
 
+import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.caller import Caller
 from redbroker.admin.cluster import Cluster
+from redbroker.admin.erasure.request import Erasure
 from redbroker.admin.remote.connection import PortConnection
 from redbroker.admin.remote.log import RecordRequests
 from redbroker.admin.remote.security import PortSecurity
@@ -26,6 +28,9 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.reports.key_requests import KeyRequest
     from redbroker.settings.config import Settings
+
+OLD_WORKER = "This worker is too old to erase a key. Fix: update all workers."
+NO_WORKER = "Apache Kafka cannot erase a key. Fix: send a tombstone to a compacted topic, or wait for retention."
 
 
 class ThroughPort(TopicRequests, RecordRequests, Cluster):
@@ -79,6 +84,21 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         if or_on_cluster is not None:
             options["or_on_cluster"] = or_on_cluster.name
         await self.connection.load_report(catalog.PERMISSION, name, **options)
+
+    async def erase_key(self, topic: Topic, keys: Collection[bytes], *, dry_run: bool) -> Erasure:
+        """Ask a worker to erase, and repeat the request until that has ended. The worker delays each response."""
+        fields = {"topic": topic.name, "request_id": secrets.token_hex(8), "keys": [{"key": key} for key in keys]}
+        json = None
+        while json is None:
+            try:
+                response = await self.connection.ask("erase_key", dry_run=dry_run, **fields)
+            except KafkaError as error:
+                if error.code is ErrorCode.UNSUPPORTED_VERSION:
+                    reason = OLD_WORKER if self.connection.brokers.are_workers else NO_WORKER
+                    raise KafkaError(error.code, reason) from None
+                raise
+            json = raise_if_error(response).json
+        return Erasure._parse(json)
 
     async def list_applications(self) -> Collection[str]:
         """Return no ids: only Redis lists stream applications."""

@@ -47,6 +47,8 @@ TOPIC_COUNTS: Report[list[int]] = Report("topic.counts")
 TOPIC_DELAYED_EVENTS: Report[list[DelayedEventsRow]] = Report("topic.delayed_events")
 TOPIC_DELAYED_PAGE: Report[DelayedPage] = Report("topic.delayed_page")
 """The next delayed events of a partition. It needs the option `partition`, and takes `after`."""
+TOPIC_ERASED_MS: Report[int] = Report("topic.erased_ms")
+"""When a key was last erased from the topic, or 0."""
 TOPIC_MARKS: Report[list[list[str]]] = Report("topic.marks")
 """For each partition, the offsets of the closed and of the dismissed dead letters, in the format of `OffsetRanges`."""
 TOPIC_PARTITIONS: Report[list[PartitionState]] = Report("topic.partitions")

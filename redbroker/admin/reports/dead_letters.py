@@ -304,9 +304,12 @@ async def _detect_dead_letter_topic(engine: Engine, topic: Topic, logs: Sequence
     ends = [log.end for log in logs]
     seen = memory.ordinary.get(topic)
     if seen is None or seen.ends != ends:
-        newest = max(logs, key=lambda log: log.newest_ms)
-        partition = engine.log.partitions.get(topic, newest.partition)
-        record = await load_newest_record(engine.storage, engine.log, partition, range(newest.start, newest.end))
+        record = None
+        for log in sorted(logs, key=lambda log: -log.newest_ms):
+            partition = engine.log.partitions.get(topic, log.partition)
+            record = await load_newest_record(engine.storage, engine.log, partition, range(log.start, log.end))
+            if record is not None or not topic.erased_ms:  # an erasure can have emptied a partition
+                break
         if record is None:  # without `ends`, the next look reads again: the bucket may respond then
             ends = []
         elif parse_failure(topic, record):

@@ -212,6 +212,12 @@ def describe_default_copies(engine: Engine) -> str:
     return str(durability)
 
 
+async def load_erased_ms(engine: Engine, request: ReportRequest) -> int:
+    """Return when a key was last erased from the requested topic, or 0. It reads only the cache of the topics."""
+    topic = engine.topics.get(request.name)
+    return 0 if topic is None else topic.erased_ms
+
+
 async def load_readers(engine: Engine, extensions: ReportExtensions, request: ReportRequest) -> list[TopicReader]:
     """Return a row for each stream application that reads the requested topic."""
     topic = request.name

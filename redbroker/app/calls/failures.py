@@ -151,6 +151,11 @@ class Failures:
         if function in self._functions:
             self._functions[function].failed.pop(work, None)
 
+    def remove_retries_from_problems(self) -> None:
+        """Take all work off the list of problems, with its error messages. What fails again is listed again."""
+        for key in self.troubles.list_keys(self.owner, RETRIES):
+            self.troubles.end(key)
+
     def drop_old(self) -> None:
         """Forget the failed work whose time is up, and that older than `RECENT_S`, except the newest `FAILURES_MIN`."""
         now_s = self._now_s()

@@ -23,6 +23,7 @@ committer.py                       decides when to commit
 rebalances.py                      takes over partitions, and hands them on with a last commit
 health.py, due_steps.py            the state for `app.health()`, and the steps whose delay is a stall
 deleted_topics.py                  reports a topic that is deleted while it is read
+erasures.py                        forgets the records that `topic erase` has removed
 key_reporter.py, key_requests.py   show waiting keys to operators, and follow their requests
 
 A declaration needs only these, which import none of the folders:

@@ -68,10 +68,17 @@ class KeyReporter:
         self._is_due = asyncio.Event()
         self._keys_needing_fix: list[ReportedKey] = []  # those of the last report that need a fix
         self._former_keys: list[ReportedKey] = []  # such keys of partitions that have left the reports
+        self._erased_positions: set[tuple[str, int, int]] = set()  # their keys may still wait for a free slot
 
     def wake(self) -> None:
         """Report soon. Call it when a key begins or ends to wait."""
         self._is_due.set()
+
+    def forget_erased(self, positions: set[tuple[str, int, int]]) -> None:
+        """Never report the records at these positions again, nor any key that is only remembered from earlier."""
+        self._erased_positions = positions
+        self._keys_needing_fix = []
+        self._former_keys = []
 
     async def run(self) -> None:
         """Report regularly while keys wait, and once afterwards, until cancelled."""
@@ -133,7 +140,8 @@ class KeyReporter:
         These answers are stored only while a request is unfinished, or if they have changed.
         """
         self._requests.update_answers()
-        keys = _choose_keys(self._executor, self._done_notes)
+        chosen_keys = _choose_keys(self._executor, self._done_notes)
+        keys = [key for key in chosen_keys if key.position not in self._erased_positions]
         await self._store_former_keys(member_id, keys)
         key_report = KeyReport(self._executor.waiting_key_count, self._choose_dlq(), keys)
         reports = {member_id + NAME_SUFFIX: encode_key_report(key_report)}

@@ -37,6 +37,7 @@ class RecordReader:
     """Reads the topic and the retry topics of one subscription.
 
     choose_key  returns the key by which the executor orders a record that has none
+    on_records  called after each poll that has returned records
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class RecordReader:
         pauses: Pauses,
         read_limits: ReadLimits,
         loader: RecordLoader,
+        on_records: Callable[[], None],
         commits: SubscriptionCommits,
         done_notes: DoneNotes,
         resent_events: ResentEvents,
@@ -65,6 +67,7 @@ class RecordReader:
         self._pauses = pauses
         self._read_limits = read_limits
         self._loader = loader
+        self._on_records = on_records
         self._commits = commits
         self._done_notes = done_notes
         self._resent_events = resent_events
@@ -94,6 +97,8 @@ class RecordReader:
                 await self._submit_broken(broken)
                 continue
             self._last_poll = records
+            if records:
+                self._on_records()
             self._dropped_partitions.clear()
             if self._buffer is not None:  # with `exactly_once`, results wait there for their transaction
                 await self._buffer.wait_for_space()

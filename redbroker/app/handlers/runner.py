@@ -40,6 +40,7 @@ from redbroker.app.handlers.commit.skipped_events import SkippedEvents
 from redbroker.app.handlers.committer import Committer
 from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.due_steps import DueSteps
+from redbroker.app.handlers.erasures import Erasures, Positions
 from redbroker.app.handlers.handler_inbox import SEAL_CHARACTERS
 from redbroker.app.handlers.health import SubscriptionHealth
 from redbroker.app.handlers.key_reporter import KeyReporter
@@ -169,6 +170,14 @@ class SubscriptionRunner(Runner):
 
         # Reading.
         self._loader = RecordLoader(connection, owner)
+        self._erasures = Erasures(
+            engine,
+            subscription.topic.name,
+            consumer=consumer,
+            executor=self.executor,
+            loader=self._loader,
+            on_erasure=self._forget_erased,
+        )
         self._read_limits = ReadLimits(troubles, owner, self._done_notes, self._skipped_events, self.buffer)
         self.pauses: Pauses = Pauses(consumer, self.executor, clock, self._supervisor)
         self.reader: RecordReader = self._make_reader(clock)
@@ -223,6 +232,7 @@ class SubscriptionRunner(Runner):
             self._deleted_topics.run(),
             self._outage_reporter.run(),
             self._key_reporter.run(),
+            self._erasures.run(),
             *self._group_start.list_watches(),
         ]
         if self._database_watch is not None:
@@ -306,8 +316,10 @@ class SubscriptionRunner(Runner):
 
     def _handle(self, records: list[ConsumerRecord]) -> Coroutine[Any, Any, None]:
         """Return the coroutine for one call, which the executor runs as a task."""
+        loader = self._loader
         for record in records:
-            if record.value is LEFT_IN_LOG:  # its value was dropped from memory while it waited
+            # Its value was dropped from memory while it waited, or it may be erased. The dict saves a call.
+            if record.value is LEFT_IN_LOG or (loader.distrusted_ends and loader.is_distrusted(record)):
                 return self._load_and_handle(records)
         return self._processor.process(records)
 
@@ -319,6 +331,11 @@ class SubscriptionRunner(Runner):
         if loaded:
             self.executor.begin_again()  # the time of loading is not part of the call
             await self._processor.process(loaded)
+
+    def _forget_erased(self, positions: Positions) -> None:
+        """Keep the keys and the errors of erased records out of all later reports."""
+        self._key_reporter.forget_erased(positions)
+        self.failed_work.remove_retries_from_problems()
 
     def _take_back(self, rejected: RejectedRecords) -> None:
         """Let the records run again whose results a broker has rejected in a transaction."""
@@ -505,6 +522,7 @@ class SubscriptionRunner(Runner):
             pauses=self.pauses,
             read_limits=self._read_limits,
             loader=self._loader,
+            on_records=self._erasures.wake,
             commits=self.commits,
             done_notes=self._done_notes,
             resent_events=ResentEvents(self._engine, self.subscription, self._skipped_events.ledgers),

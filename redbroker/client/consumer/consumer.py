@@ -306,6 +306,14 @@ class Consumer:
         if not keep:
             self._wake()
 
+    def _discard_fetched(self) -> dict[TopicPartition, int]:
+        """Fetch all records again that are not polled. Return the offset of each partition at which that begins."""
+        for state in self._partitions.values():
+            self._buffer.discard(state)
+            state.clear_buffer()
+        self._wake()
+        return {partition: state.position for partition, state in self._partitions.items()}
+
     def resume(self, *partitions: TopicPartition) -> None:
         """Continue to read paused partitions; without arguments, all. Raises `KafkaError` if one is not assigned."""
         for state in self._assignment.get(partitions):

@@ -58,6 +58,7 @@ SENTENCES_BY_CHANGE = {
         "changed configs of the cluster",
     ],
     "delete messages": ["deleted messages of the topic {topic}"],
+    "erase key": ["erased a key from the topic {topic}"],
     "send message": ["sent a message to the topic {topic}"],
     "resend dead letters": [
         "resent dead letters of the topic {topic}, {corrected} with a corrected value",

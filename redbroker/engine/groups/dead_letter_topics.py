@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 MARKERS_MAX = 8
 """How many transaction markers may follow the newest record."""
+FILLERS_MAX = 10_000
+"""The same in a topic with an erasure, which leaves an empty batch for each dead letter."""
 
 
 class Failure(NamedTuple):
@@ -49,7 +51,7 @@ async def load_newest_record(storage: Storage, log: Log, partition: Partition, o
     topic = partition.topic
     key = partition.keys.log
     last_id = b"+"
-    for _ in range(MARKERS_MAX):
+    for _ in range(FILLERS_MAX if topic.erased_ms else MARKERS_MAX):
         entries = await storage.call(key, "XREVRANGE", key, last_id, "-", "COUNT", 1, fail_fast=True)
         if not entries:
             break

@@ -40,6 +40,8 @@ class Topic:
     defaults: Mapping[str, str] | None = field(default=None, compare=False, repr=False)
     has_delayed_events: bool = False
     """Whether an event was ever sent to it for later. Movers watch only such topics."""
+    erased_ms: int = 0
+    """When a key was last erased from it, or 0. Running handlers follow each change. With `kafka://`, it stays 0."""
 
     hex: bytes = field(init=False, compare=False, repr=False)  # the id as an argument of scripts: 32 hex digits
     max_message_bytes: int = field(init=False, compare=False, repr=False)
@@ -195,7 +197,14 @@ def repack_topic(stored: bytes, partitions: int, changed: Mapping[str, str | Non
 
 def repack_with_delayed_events(stored: bytes) -> bytes:
     """Return a stored topic with `has_delayed_events`."""
-    return orjson.dumps(orjson.loads(stored) | {"delayed_events": True})
+    value = orjson.loads(stored)
+    return stored if value.get("delayed_events") else orjson.dumps(value | {"delayed_events": True})
+
+
+def repack_as_erased(stored: bytes, now_ms: int) -> bytes:
+    """Return a stored topic with a later `erased_ms`, also if the clock is behind."""
+    value = orjson.loads(stored)
+    return orjson.dumps(value | {"erased_ms": max(now_ms, value.get("erased_ms", 0) + 1)})
 
 
 def unpack_topic(name: str, stored: bytes, defaults: Mapping[str, str] | None) -> Topic:
@@ -211,6 +220,7 @@ def unpack_topic(name: str, stored: bytes, defaults: Mapping[str, str] | None) -
             created_ms=int(value["created_ms"]),
             defaults=defaults,
             has_delayed_events=bool(value.get("delayed_events")),
+            erased_ms=int(value.get("erased_ms", 0)),
         )
     except AttributeError, KeyError, TypeError, ValueError:
         raise KafkaError(

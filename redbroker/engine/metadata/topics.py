@@ -35,6 +35,7 @@ from redbroker.engine.metadata.topic import (
     check_name,
     new_topic_id,
     pack_topic,
+    repack_as_erased,
     repack_topic,
     repack_with_delayed_events,
 )
@@ -403,13 +404,20 @@ class Topics(TopicCache, NotifiedFollower):
         Only topics with this flag are watched for due events. It also writes if the topic has the flag already, because
         the process that has set it may still wait for the replicas.
         """
+        await self._mark(topic, repack_with_delayed_events)
+
+    async def mark_erased(self, topic: Topic) -> None:
+        """Raise `erased_ms` of a topic, and wait until the replicas have that. Raises KafkaError."""
+        await self._mark(topic, partial(repack_as_erased, now_ms=int(time.time() * 1000)))
+
+    async def _mark(self, topic: Topic, repack: Callable[[bytes], bytes]) -> None:
         keys = self._keys
         script_keys = (keys.topics, keys.versions, keys.changes, keys.journal)
         for _ in range(SWAP_ATTEMPTS):
             stored, current = await self._read_topic(topic.name)
             if current.id != topic.id:
                 raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, f"Topic {topic.name} was deleted and created again.")
-            packed = stored if current.has_delayed_events else repack_with_delayed_events(stored)
+            packed = repack(stored)
             args = (topic.name, stored, packed)
             version = int(await self._durability.write(self._storage, "swap_topic", script_keys, args, required=True))
             if version:  # 0: another process was faster

@@ -131,6 +131,11 @@ class Activity:
         args = (*CLUSTER_LIMITS[part], needs_group, has_owners, field, report)
         await self._storage.run(script("store_activity"), (keys.cluster, *keys.activity(part)), args)
 
+    async def correct_cluster_report(self, part: ClusterPart, field: str, report: Report) -> None:
+        """Replace a report that `read_cluster_reports` has just returned. It keeps its time, and so its age."""
+        key, _ = MetaKeys(self._prefix).activity(part)
+        await self._storage.call(key, "HSET", key, field, b"%d %b" % report)
+
     def _require_memory(self, key: bytes) -> None:
         rejection = self._pressure.get_rejection(key)
         if rejection:

@@ -8,6 +8,7 @@ A process of the SDK reports about itself, and a worker about its Kafka clients 
 
 import hashlib
 import math
+from collections.abc import Container
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
 import orjson
@@ -41,6 +42,7 @@ NUMBER_MAX = 1e15
 ERROR_CHARACTERS_MAX = 100
 OUTBOX_STUCK_S = 5.0
 """A relay that works has sent each row within this time."""
+ERASED_REASON = "an erasure has removed the error message; see the log of the service"
 PENDING = ""
 """The `version` of an app that has not described its types yet."""
 
@@ -337,3 +339,22 @@ async def load_reports(activity: Activity, part: ClusterPart) -> list[SeenReport
         if report is not None:
             seen_reports.append(SeenReport(stored.time_ms, report))
     return seen_reports
+
+
+async def remove_reasons(activity: Activity, topics: Container[str]) -> None:
+    """Replace the reasons of the troubles in these topics in all stored reports: an error can quote a record.
+
+    A running process reports the reasons again that still hold. Raises KafkaError.
+    """
+    parts: tuple[ClusterPart, ...] = ("processes", "services")
+    for part in parts:
+        for field, stored in (await activity.read_cluster_reports(part)).items():
+            report = decode_report(stored.text)
+            if report is None or not any(trouble.owner.topic in topics for trouble in report.troubles):
+                continue
+            troubles = tuple(
+                trouble._replace(reason=ERASED_REASON) if trouble.owner.topic in topics else trouble
+                for trouble in report.troubles
+            )
+            text = encode_report(report._replace(troubles=troubles))
+            await activity.correct_cluster_report(part, field, stored._replace(text=text))

@@ -302,6 +302,16 @@ def test_it_says_what_retention_has_deleted(teams: Teams) -> None:
     assert (shop.calls, result["still_skipped"]) == ([2, 3], 0)
 
 
+def test_an_erased_event_is_not_sent_again(teams: Teams) -> None:
+    shop = Shop(teams, "erased")
+    shop.send("fee", "fee", "fee")
+    shop.deploy(["added"])
+    teams.redis.out("topic erase erased --key erased-2 --yes")
+    with shop.run(["added", "fee"]):
+        result = shop.resend()
+    assert (shop.calls, result["still_skipped"]) == ([0, 1], 0)
+
+
 def test_a_team_repairs_its_group_in_the_topic_of_another_team(teams: Teams) -> None:
     shop = Shop(teams, "b.tasks", "a.billing")
     teams.user("admin").out("acl add alice -o read --topic b.tasks")

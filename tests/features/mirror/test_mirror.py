@@ -17,6 +17,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka import TopicPartition as ConfluentPartition
 
+from redbroker import Admin
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.types import TopicPartition
@@ -35,6 +36,7 @@ from redbroker.features.mirror.status import load_status
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.background import running
+from tests.support.erasure import read_stored
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.signs import until_called
@@ -317,6 +319,26 @@ async def test_new_topics_partitions_and_deleted_records_are_followed(
         await until(lambda: "shop.new" not in mirror.topics)
         assert await ends(here, "shop.new") == [3]
         assert "other" not in here.topics.all()
+
+
+async def test_an_erased_record_is_not_copied_again(
+    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
+) -> None:
+    orders = await there.topics.create("orders", 1)
+
+    async def append(key: bytes) -> None:
+        batch = build_batch([Record(0, 1_700_000_000_000, key, b"street")])
+        await there.log.append([Append.of(orders, 0, batch)], acks=-1, timeout_ms=5_000)
+
+    await append(b"bob")
+    await append(b"annabel")
+    async with following(here, running_kafka):
+        await until(lambda: reaches(here, "orders", [2]))
+        async with Admin(valkey.url) as admin:
+            assert "a mirror has copied orders" in (await admin.erase_key("orders", "annabel")).remaining[0]
+    await append(b"carl")
+    assert (await finish(valkey, running_kafka)).finished == {"orders"}
+    assert [record.key for record in read_stored(valkey)["orders", 0].records] == [b"bob", b"carl"]
 
 
 async def test_offsets_are_copied_until_a_consumer_joins_here(

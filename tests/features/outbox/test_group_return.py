@@ -8,11 +8,12 @@ from typing import Literal
 
 import pytest
 
-from redbroker import Connection, Context, RedBroker, Retry, TopicPartition
+from redbroker import Admin, Connection, Context, RedBroker, Retry, TopicPartition
+from redbroker.admin.erasure import erasing
 from redbroker.app.handlers.commit import finished_retries
 from redbroker.features.outbox import group_return, group_watch, inbox_cleaner
 from redbroker.settings.config import Settings
-from tests.features.outbox.billing_service import Billing, Books
+from tests.features.outbox.billing_service import Billing, Books, get_key
 from tests.features.outbox.test_group_watch import books as books
 from tests.features.outbox.test_group_watch import list_warnings
 from tests.support.command import as_json_in_process
@@ -73,6 +74,23 @@ async def test_records_that_retention_has_deleted_are_listed(
         await books.wait_for([*range(10), *range(14, 20)])
     [problem] = await find_problems(valkey.url, "may lack the records orders:0:10 to 13 for good")
     assert problem["severity"] == "warning"
+
+
+async def test_erased_records_do_not_return_and_are_no_loss(
+    valkey: Server, books: Books, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(erasing, "FOLLOW_S", 0)
+    billing = Billing(valkey.url, books.engine, partitions=1)
+    await lose_orders(billing, books)
+    async with Admin(valkey.url) as admin:
+        for number in (10, 19):
+            await admin.erase_key("orders", str(get_key(number)))
+    kept = [number for number in range(10, 20) if get_key(number) not in (get_key(10), get_key(19))]
+    async with billing.running():
+        await books.wait_for([*range(10), *kept])
+        await billing.wait_for_commits(20)
+    [line] = list_warnings(caplog)
+    assert "so it handles the records orders:0:10 to 19 again" in line
 
 
 async def test_a_seek_forward_is_no_restore(valkey: Server, books: Books, caplog: pytest.LogCaptureFixture) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from redbroker import RedBroker
+from redbroker import Admin, RedBroker
 from redbroker.base.errors import value_or_raise
 from redbroker.base.troubles import NEW_CLUSTER, OLDER_LOSS, RESENT
 from redbroker.client.remote.brokers import Brokers
@@ -22,6 +22,7 @@ from redbroker.features.outbox import kept_runs, lock, ownership, repairs
 from redbroker.wire.records import iter_records
 from tests.support.clusters import a_cluster, a_sentinel, in_step
 from tests.support.command import as_json
+from tests.support.erasure import find_in_redis
 from tests.support.outbox_service import column
 from tests.support.repetitions import seeds
 from tests.support.secure_servers import PASSWORDS
@@ -202,6 +203,19 @@ async def test_a_trim_a_deletion_and_a_whole_restart_resend_nothing(server: Serv
     await shop.send("a:3")
     assert await shop.read() == ["a:3"]
     assert shop.app.health()["outbox"]["sent"] == 4 and RESENT not in shop.list_causes()
+
+
+async def test_an_erasure_resends_nothing(server: Server, shop: Shop) -> None:
+    await shop.send("b:1", "annabel:1")
+    await shop.send("annabel:later", delay="1h")
+    async with Admin(server.url) as admin:
+        erasure = await admin.erase_key("orders", "annabel")
+    assert (erasure.records, erasure.delayed_events) == (1, 1)
+    assert "The table of an outbox" in erasure.remaining[0]
+    await restore(server, None)  # the relay now compares its kept rows with the logs
+    await shop.send("b:2", "a:1", "c:1")
+    assert shop.app.health()["outbox"]["sent"] == 6 and RESENT not in shop.list_causes()
+    assert find_in_redis(server, b"annabel") == []
 
 
 async def test_a_loss_of_expired_events_is_listed(server: Server, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

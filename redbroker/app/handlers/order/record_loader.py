@@ -1,14 +1,15 @@
-"""Reads records again that have waited without their value, because there was no room for it in memory."""
+"""Reads records again that have waited without their value, and those that an erasure may have removed."""
 
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.handlers.order.item import LEFT_IN_LOG
 from redbroker.base.troubles import SKIPPED_S, Line, Owner, TroubleKey
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ class Chunk(NamedTuple):
 
     offsets: range
     records: dict[int, ConsumerRecord]
+    log_start_offset: int
 
 
 class RecordLoader:
@@ -36,6 +38,8 @@ class RecordLoader:
         self._connection = connection
         self._owner = owner
         self._chunks: dict[TopicPartition, deque[Chunk]] = {}
+        self.distrusted_ends: dict[TopicPartition, int] = {}
+        """The records before these offsets were read before an erasure."""
 
     async def load(self, records: list[ConsumerRecord]) -> list[ConsumerRecord]:
         """Return these records with the values that were dropped to save memory. Waits while Redis is away.
@@ -44,31 +48,49 @@ class RecordLoader:
         """
         loaded = []
         for record in records:
+            if await self.is_erased(record):
+                continue
             if record.value is not LEFT_IN_LOG:
                 loaded.append(record)
-            elif stored := await self._find(record):
+                continue
+            chunk = await self._load_chunk(record)
+            if stored := _find(chunk, record):
                 loaded.append(record._replace(value=stored.value, headers=record.headers or stored.headers))
-            else:
+            elif record.offset < chunk.log_start_offset:  # a gap within the log is no loss
                 self._report_missing(record)
         return loaded
+
+    def distrust(self, ends: Mapping[TopicPartition, int]) -> None:
+        """Look up the records before these offsets in the log from now on, because there has been an erasure."""
+        self.distrusted_ends |= ends
+        self._chunks = {}
+
+    def is_distrusted(self, record: ConsumerRecord) -> bool:
+        """Return whether a record was read before an erasure. A broken batch cannot be read again."""
+        end_offset = self.distrusted_ends.get(TopicPartition(record.topic, record.partition), 0)
+        return record.offset < end_offset and not isinstance(record.value, BrokenBatchError)
+
+    async def is_erased(self, record: ConsumerRecord) -> bool:
+        """Return whether a record was read before an erasure, and the log has a gap at its offset now."""
+        if not self.is_distrusted(record):
+            return False
+        chunk = await self._load_chunk(record)
+        return record.offset >= chunk.log_start_offset and _find(chunk, record) is None
 
     def keep_only(self, partitions: Iterable[TopicPartition]) -> None:
         """Free what was read of all other partitions."""
         for partition in self._chunks.keys() - set(partitions):
             del self._chunks[partition]
 
-    async def _find(self, record: ConsumerRecord) -> ConsumerRecord | None:
-        """Return the stored copy of a record, from a chunk that was read earlier or a new one. None if it is gone."""
+    async def _load_chunk(self, record: ConsumerRecord) -> Chunk:
+        """Return a chunk that covers the offset of a record: one that was read earlier, or a new one."""
         partition = TopicPartition(record.topic, record.partition)
         chunks = self._chunks.setdefault(partition, deque(maxlen=CHUNKS_MAX))
         chunk = next((chunk for chunk in chunks if record.offset in chunk.offsets), None)
         if chunk is None:
             chunk = await self._read(partition, record.offset)
             chunks.appendleft(chunk)
-        stored = chunk.records.get(record.offset)
-        # After a failover, another record can have this offset. The subscription notices that, and reads it in order.
-        is_same = stored is not None and (stored.key, stored.timestamp_ms) == (record.key, record.timestamp_ms)
-        return stored if is_same else None
+        return chunk
 
     async def _read(self, partition: TopicPartition, offset: int) -> Chunk:
         """Read about `CHUNK_BYTES` of records from `offset` on. The chunk covers that offset, even if it is gone."""
@@ -85,7 +107,8 @@ class RecordLoader:
             while not (records or consumer.at_end(partition)):
                 records = await consumer.getchunk()
             end_offset = max(consumer.polled_to(partition), offset + 1)
-            return Chunk(range(offset, end_offset), {record.offset: record for record in records})
+            records_by_offset = {record.offset: record for record in records}
+            return Chunk(range(offset, end_offset), records_by_offset, consumer._partitions[partition].log_start_offset)
 
     def _report_missing(self, record: ConsumerRecord) -> None:
         """Warn of a record that is gone, unless its topic is only compacted: there, a newer one has replaced it."""
@@ -100,3 +123,11 @@ class RecordLoader:
                 remedy="Raise the retention of the topic.",
                 ends_in_s=SKIPPED_S,
             )
+
+
+def _find(chunk: Chunk, record: ConsumerRecord) -> ConsumerRecord | None:
+    """Return the stored copy of a record, or None if it is gone."""
+    stored = chunk.records.get(record.offset)
+    # After a failover, another record can have this offset. The subscription notices that, and reads it in order.
+    is_same = stored is not None and (stored.key, stored.timestamp_ms) == (record.key, record.timestamp_ms)
+    return stored if is_same else None

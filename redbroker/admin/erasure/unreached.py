@@ -1,0 +1,62 @@
+"""Names the copies of records that an erasure cannot reach."""
+
+from collections.abc import Callable, Collection, Container, Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.admin.reports.topics import load_reading_applications
+from redbroker.engine.keys import MetaKeys
+
+if TYPE_CHECKING:
+    from redbroker.admin.over_redis import OverRedis
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.reports.service_reports import ServiceReport
+
+ALWAYS = (
+    "What consumers have stored or logged, such as the rows of their databases, and copies in other clusters.",
+    "Backups, and the files of Redis until it rewrites them. For that, run BGREWRITEAOF and BGSAVE on each server.",
+)
+
+
+async def describe_unreached(
+    cluster: OverRedis, topic: Topic, services: Sequence[ServiceReport], searched_topics: Container[str]
+) -> list[str]:
+    """Return a sentence for each kind of copy. It names only the topics and applications that the caller may see."""
+    engine = cluster.engine
+    sentences = []
+    applications = await load_reading_applications(engine, cluster.extensions, topic.name)
+    if applications:
+        names = _join_visible({application.name for application in applications}, cluster.caller.sees_group)
+        sentences.append(
+            f"The state, internal topics and results of stream applications: {names}. `redbroker streams reset` builds"
+            " the state anew."
+        )
+    if written_topics := _list_written_topics(topic.name, services, searched_topics):
+        names = _join_visible(written_topics, cluster.caller.sees_topic)
+        sentences.append(f"The topics to which the readers of {topic.name} send: {names}. Erase the key there, too.")
+    witnessed = MetaKeys(engine.settings.key_prefix).witnessed
+    if await engine.storage.call(witnessed, "ZSCORE", witnessed, topic.hex) is not None:
+        sentences.append(
+            f"The table of an outbox that sends to {topic.name}. It keeps sent events for an hour of its service's run,"
+            " and still sends those that wait."
+        )
+    if topic.mirrored_id:
+        sentences.append(f"The Kafka cluster from which a mirror has copied {topic.name}.")
+    if topic.tiered:
+        sentences.append("Old versions and backups of the objects in the bucket.")
+    return [*sentences, *ALWAYS]
+
+
+def _list_written_topics(topic: str, services: Sequence[ServiceReport], searched_topics: Container[str]) -> set[str]:
+    """Return the other topics to which the services send that read a topic."""
+    names = set()
+    for service in services:
+        if any(flow.group and flow.topic == topic for flow in service.rates):
+            names |= {flow.topic for flow in service.rates if not flow.group}
+    return {name for name in names if name not in searched_topics}
+
+
+def _join_visible(names: Collection[str], is_visible: Callable[[str], bool]) -> str:
+    words = sorted(filter(is_visible, names))
+    if len(words) < len(names):
+        words.append("some that you may not see")
+    return ", ".join(words)

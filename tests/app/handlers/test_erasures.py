@@ -1,0 +1,176 @@
+"""A running handler never gets a record that was erased, and its group passes the gap without a warning."""
+
+import asyncio
+import logging
+from typing import Any
+
+import pytest
+
+from redbroker import Admin, Context, RedBroker, Retry, TopicPartition
+from redbroker.app.handlers.order import backlog
+from tests.support.erasure import read_stored
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
+
+ORDERS = TopicPartition("orders", 0)
+SLOWLY = {"backoff": "fixed", "backoff_s": 150, "backoff_max_s": 150}
+
+
+class Billing:
+    """Fails for the keys in `broken`. `calls` has the key of each call."""
+
+    def __init__(self, url: str, broken: set[str], *, call_s: float = 0, **options: Any) -> None:
+        self.app = RedBroker(url)
+        self.orders = self.app.topic("orders", key=str, value=int, partitions=1)
+        self.broken = broken
+        self.calls: list[str] = []
+        self.done: list[int] = []
+
+        @self.orders.subscribe(group="billing", **options)
+        async def bill(number: int, ctx: Context) -> None:
+            self.calls.append(ctx.key)
+            await asyncio.sleep(call_s)
+            if ctx.key in self.broken:
+                raise ConnectionError(f"no account of {ctx.key}")
+            self.done.append(number)
+
+    async def send(self, *keys: str, first: int = 0) -> None:
+        await asyncio.gather(*(self.orders.send(number, key=key) for number, key in enumerate(keys, first)))
+
+
+async def erase(url: str, key: str) -> Any:
+    async with Admin(url) as admin:
+        return await admin.erase_key("orders", key)
+
+
+async def wait_for_commit(url: str, offset: int) -> None:
+    async with Admin(url) as admin:
+
+        async def is_committed() -> bool:
+            commit = (await admin.offsets("billing")).get(ORDERS)
+            return commit is not None and commit.offset == offset
+
+        await until(is_committed, timeout_s=120)
+
+
+def read_reports(valkey: Server) -> bytes:
+    keys = [key for key in valkey.command("KEYS", "*:activity_*") if not key.endswith(b"_times")]
+    return b"\n".join(report for key in keys for report in valkey.command("HVALS", key))
+
+
+def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"retry": Retry(attempts=3, **SLOWLY)},
+        {"retry": Retry(attempts=3, keep_order=False, **SLOWLY)},
+        {"retry": Retry(outage_on=(ConnectionError,), attempts=None)},
+        {"parallel_by_key": 4},
+        {"exactly_once": True},
+    ],
+    ids=["default", "limited", "retry topic", "outage", "parallel", "exactly once"],
+)
+async def test_a_waiting_key_is_forgotten(
+    valkey: Server, caplog: pytest.LogCaptureFixture, options: dict[str, Any]
+) -> None:
+    billing = Billing(valkey.url, {"annabel"}, **options)
+    async with billing.app:
+        await billing.send("annabel", "bob", "annabel", "bob", "annabel")
+        await asyncio.sleep(40)
+        assert billing.done == [1, 3]
+        erasure = await erase(valkey.url, "annabel")
+        assert erasure.records == 3
+        billing.calls.clear()
+        caplog.clear()
+        assert b"annabel" not in read_reports(valkey)
+        await wait_for_commit(valkey.url, 5)
+        await asyncio.sleep(120)
+        assert billing.calls == []
+        assert b"annabel" not in read_reports(valkey)
+        assert not any(record.key == b"annabel" for log in read_stored(valkey).values() for record in log.records)
+
+        billing.broken.clear()
+        await billing.send("annabel", first=5)
+        await until(lambda: billing.done == [1, 3, 5])
+    assert list_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("held_bytes", [1, 1 << 20])
+async def test_another_waiting_key_keeps_its_records_and_its_backoff(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, held_bytes: int
+) -> None:
+    monkeypatch.setattr(backlog, "HELD_BYTES_MAX", held_bytes)
+    billing = Billing(valkey.url, {"annabel", "robert"}, retry=Retry(attempts=None, **SLOWLY))
+    async with billing.app:
+        await billing.send("robert", "annabel", "robert", "annabel")
+        await asyncio.sleep(30)
+        caplog.clear()
+        assert (await erase(valkey.url, "annabel")).unhandled == {"billing": 2}
+        assert b"robert" in read_reports(valkey)
+        assert b"annabel" not in read_reports(valkey)
+        assert billing.calls == ["robert", "annabel"]
+        assert list_warnings(caplog) == []
+        billing.broken.clear()
+        await asyncio.sleep(60)
+        await wait_for_commit(valkey.url, 4)
+    assert billing.done == [0, 2]
+
+
+async def test_prefetched_records_and_those_behind_a_pause_are_not_handled(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    billing = Billing(valkey.url, set(), call_s=0.02)
+    keys = ["annabel" if number % 3 == 0 else "bob" for number in range(1_200)]
+    async with billing.app:
+        await billing.send(*keys)
+        await asyncio.sleep(2)
+        await erase(valkey.url, "annabel")
+        billing.calls.clear()
+        await wait_for_commit(valkey.url, 1_200)
+    assert set(billing.calls) == {"bob"}
+    assert [number for number in billing.done if number % 3] == [number for number in range(1_200) if number % 3]
+    assert list_warnings(caplog) == []
+
+
+async def test_a_batch_handler_gets_only_the_records_that_stay(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", key=str, value=str, partitions=1)
+    done = []
+
+    @orders.subscribe(group="billing", batch=10)
+    async def bill(names: list[str]) -> None:
+        assert "annabel" not in names
+        done.extend(names)
+
+    async with app:
+        await asyncio.gather(*(orders.send(name, key=name) for name in ["annabel", "bob"] * 5))
+        await asyncio.sleep(30)
+        await erase(valkey.url, "annabel")
+        await wait_for_commit(valkey.url, 10)
+    assert done == ["bob"] * 5
+
+
+@pytest.mark.parametrize("keys", [["annabel"], ["annabel", "bob"], ["bob", "annabel", "bob", "annabel"]])
+@pytest.mark.parametrize("retry", [Retry(attempts=None), Retry(attempts=3, **SLOWLY)], ids=["unlimited", "limited"])
+async def test_a_stopped_group_passes_the_erased_records_of_its_note(
+    valkey: Server, caplog: pytest.LogCaptureFixture, keys: list[str], retry: Retry
+) -> None:
+    earlier = Billing(valkey.url, {"annabel"}, retry=retry)
+    async with earlier.app:
+        await earlier.send(*keys)
+        await asyncio.sleep(60)
+    assert b"annabel" in read_reports(valkey)
+    assert (await erase(valkey.url, "annabel")).unhandled == {"billing": keys.count("annabel")}
+    assert b"annabel" not in read_reports(valkey)
+    caplog.clear()
+    later = Billing(valkey.url, {"annabel"}, retry=retry)
+    async with later.app:
+        await wait_for_commit(valkey.url, len(keys))
+    assert later.calls == []
+    assert list_warnings(caplog) == []
