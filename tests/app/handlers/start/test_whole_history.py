@@ -16,6 +16,8 @@ from redbroker.app.checking.view import format_text
 from redbroker.app.handlers.order import backlog, record_loader
 from redbroker.app.handlers.start.whole_history import WholeHistory
 from redbroker.engine import Engine
+from redbroker.engine.erasure.records import erase_records
+from redbroker.engine.erasure.selection import Selection
 from redbroker.engine.janitor import retention
 from tests.support import tiered
 from tests.support.apps import host_of
@@ -252,6 +254,15 @@ async def test_a_compacted_topic_is_whole(shop: Shop, engine: Engine) -> None:
         await engine.janitor.compact()
     await shop.run(30)
     assert engine.janitor.stats.saved_bytes > 0 and shop.handled == list(range(30))
+
+
+@pytest.mark.virtual_time
+async def test_a_topic_without_an_erased_key_is_whole(shop: Shop, engine: Engine) -> None:
+    await shop.fill()
+    await engine.topics.reload()
+    assert await erase_records(engine, engine.topics.all()["orders"], 0, Selection(b"customer 0"), end_offset=30) == 1
+    await shop.run(29)
+    assert shop.handled == list(range(1, 30))
 
 
 async def test_a_history_in_the_bucket_is_whole(
