@@ -7,6 +7,7 @@ import pytest
 from confluent_kafka import Consumer, ShareConsumer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
+import redbroker
 from redbroker.app.wiring.engine import open_engine
 from redbroker.base.errors import value_or_raise
 from redbroker.base.types import TopicPartition
@@ -38,7 +39,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 async def fill_and_erase(url: str, name: str, *, last_keys: list[str]) -> int:
-    """Write BATCHES, an aborted and a committed transaction, and a last batch. Erase `A`, and return the log end."""
+    """Write BATCHES, two aborted transactions, a committed one, and a last batch. Erase `A`, and return the log end."""
     async with open_engine(Settings(storage_url=url)) as engine:
         topic = await engine.topics.create(name, 1, {"retention.ms": "-1"})
 
@@ -49,7 +50,7 @@ async def fill_and_erase(url: str, name: str, *, last_keys: list[str]) -> int:
         for keys in BATCHES:
             await append(list(keys), "gzip")
         writer = LogWriter(engine.log, topic, 7)
-        for key, commits in ((b"f", False), (b"g", True)):
+        for key, commits in ((b"f", False), (b"A", False), (b"g", True)):
             await writer.write((b"A", b"A"), (b"A", b"A"))
             await writer.write((key, key), (b"A", b"A"))
             await writer.end(commit=commits)
@@ -94,6 +95,16 @@ def test_a_group_reaches_the_end_although_the_last_records_are_erased(
     consumer.commit(messages[-1], asynchronous=False)
     consumer.close()
     assert asyncio.run(load_lag(cluster.storage_url, topic, topic)) == 0
+
+
+async def test_the_consumer_of_the_sdk_reads_to_the_end(cluster: Cluster, topic: str) -> None:
+    end_offset = await fill_and_erase(cluster.storage_url, topic, last_keys=["A", "A"])
+    values = []
+    async with redbroker.Consumer(topic, storage=cluster.storage_url, auto_offset_reset="earliest") as consumer:
+        async with asyncio.timeout(60):
+            while not consumer.assignment() or consumer.polled_to(TopicPartition(topic, 0)) < end_offset:
+                values += [record.value.decode() for record in await consumer.getchunk()]
+    assert values == COMMITTED
 
 
 def test_a_share_group_finishes_all_offsets(cluster: Cluster, topic: str) -> None:

@@ -12,13 +12,18 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine import Engine
+from redbroker.engine.erasure.records import erase_records
+from redbroker.engine.erasure.selection import Selection
 from redbroker.engine.groups import deleted_unread, lag
 from redbroker.engine.groups.dead_letter_topics import load_newest_record
 from redbroker.engine.groups.due import Evidence, Wanted, decide_due
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.janitor import retention, unread
+from redbroker.engine.log.dead_letter_states import store_letter_states
+from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.wire.records import Record, build_batch
 from tests.support import tiered
 from tests.support.engines import either_engine
 from tests.support.failures import configured
@@ -188,6 +193,27 @@ async def test_compaction_and_a_requested_deletion_are_no_loss(engine: Engine) -
     assert await retain(engine) == {}
     await engine.log.trim([(topic, 0, 100)])
     assert await retain(engine) == {}
+
+
+@pytest.mark.parametrize(("keys", "expected"), [("baa", {}), ("bbaa", {"billing": 1})])
+async def test_erased_records_are_no_loss(engine: Engine, keys: str, expected: dict[str, int]) -> None:
+    topic = await engine.topics.create("orders", 1, HOUR)
+    for batch_keys in (keys, "aa"):
+        batch = build_batch([Record(index, 1, key.encode(), b"") for index, key in enumerate(batch_keys)])
+        await engine.log.append([Append.of(topic, 0, batch)], acks=1, timeout_ms=30_000)
+    await erase_records(engine, topic, 0, Selection(b"a"), end_offset=len(keys) + 2)
+    await commit(engine, 1)
+    assert await retain(engine) == expected
+
+
+async def test_erased_dead_letters_do_not_hide_the_loss_of_an_open_one(engine: Engine) -> None:
+    topic = await engine.topics.create("orders.dlq", 1, HOUR)
+    for key in (b"a", b"a", b"b"):
+        batch = build_batch([Record(0, 1, key, b"", [("__dlq.errors.topic", b"orders")])])
+        await engine.log.append([Append.of(topic, 0, batch)], acks=1, timeout_ms=30_000)
+    await store_letter_states(engine.storage, engine.log, topic, [(0, 0), (0, 1)], "dismissed")
+    await erase_records(engine, topic, 0, Selection(b"a"), end_offset=3)
+    assert await retain(engine) == {"": 1}
 
 
 async def test_a_share_group_misses_what_it_has_not_finished(engine: Engine) -> None:
