@@ -2,7 +2,7 @@
 
 XDEL and XTRIM only mark an entry: its bytes stay in memory, and in each dump. So the log is rewritten, as for a
 compaction (`janitor/rewrite.py`). That is also needed without a selected record, if the log was trimmed since its last
-erasure: nobody can read whose records those were.
+erasure: no command returns these bytes, so they may have the key.
 
     log        │ trimmed │ a │ b ann c │ ann │ d ann │ later batches  │ ◄─ appends continue
     compacted            │ a │ b     c │  ·  │ d │ · │ copied in Redis│    ·  a filler
