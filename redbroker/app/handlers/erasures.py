@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 LOOK_S = 1.0
 """How often a busy subscription looks for an erasure. `FOLLOW_S` in `admin/erasure/erasing.py` relies on it."""
+REFUSED_S = 60.0
 
 Positions = set[tuple[str, int, int]]
 
@@ -71,6 +72,8 @@ class Erasures:
         """After a new erasure in the topic, distrust all that was read so far, and end the waits of erased records."""
         request = ReportRequest(self._topic)
         erased_ms = await load_report(self._engine, catalog.TOPIC_ERASED_MS, load_erased_ms, request)
+        if erased_ms is None:  # the server cannot erase, but may be updated
+            await asyncio.sleep(REFUSED_S)
         if not erased_ms or erased_ms == self._followed_ms:
             return
         self._loader.distrust(self._consumer._discard_fetched())

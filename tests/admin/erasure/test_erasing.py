@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import logging
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 
@@ -20,12 +21,14 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import erase_key
 from redbroker.client.remote.channel import Channel
 from redbroker.engine.log.offset_ranges import take_resend_lease
+from redbroker.engine.metadata.topic import Topic
 from redbroker.settings.config import Settings
 from tests.client.conftest import connection as connection
 from tests.support.command import as_json_in_process
-from tests.support.erasure import find_in_redis, read_stored, without
+from tests.support.erasure import find_in_bucket, find_in_redis, read_stored, without
 from tests.support.kafka_port import serving
 from tests.support.servers import Server, free_port
+from tests.support.tiered import LOCAL_NOTHING, copy, tiered_engine
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -107,7 +110,7 @@ async def test_nothing_of_a_person_is_left_while_traffic_goes_on(
         assert len(billed) == len(set(billed))
         await orders.send("a new address", key=KEY.decode())
         await until(lambda: "a new address" in billed)
-        assert (await as_json_in_process(valkey.url, "doctor"))["problems"] == []
+        await until(lambda: _has_no_problem(valkey), timeout_s=60)  # on a busy machine, the worker misses heartbeats
         warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
         assert [line for line in warnings if "does not live in" not in line] == []  # the attempts before the erasure
 
@@ -128,6 +131,36 @@ async def test_an_older_worker_gets_a_clear_refusal(
     async with worker, Admin(f"kafka://127.0.0.1:{port}") as admin:
         with pytest.raises(KafkaError, match="too old to erase a key\\. Fix: update all workers"):
             await admin.erase_key("orders", KEY)
+
+
+@pytest.mark.parametrize("scheme", ["redis", "kafka"])
+async def test_it_reaches_the_bucket_of_a_topic_and_of_its_dead_letters(
+    valkey: Server, tmp_path: Path, scheme: str
+) -> None:
+    port = free_port()
+    url = valkey.url if scheme == "redis" else f"kafka://127.0.0.1:{port}"
+    async with tiered_engine(valkey.url, tmp_path / "bucket", port=port) as engine:
+        for name, headers in (("orders", []), ("billing.dlq", build_failure("orders"))):
+            topic = await engine.topics.create(name, configs=LOCAL_NOTHING)
+            for key in (KEY, b"bob"):
+                await send(valkey.url, name, key, headers)
+
+            async def is_only_in_bucket(topic: Topic = topic) -> bool:
+                await copy(engine, topic)
+                return not list_keys(valkey, topic.name)
+
+            await until(is_only_in_bucket)
+        assert find_in_bucket(tmp_path, KEY) == [KEY]
+        async with serving(engine, Settings(storage_url=valkey.url, port=port)), Admin(url) as admin:
+            preview = await admin.erase_key("orders", KEY, dry_run=True)
+            assert (preview.records, preview.dead_letters) == (1, 1)
+            assert await admin.erase_key("orders", KEY) == preview
+        assert find_in_bucket(tmp_path, KEY, b"bob") == [b"bob"]
+        assert find_in_redis(valkey, KEY) == []
+
+
+async def _has_no_problem(valkey: Server) -> bool:
+    return not (await as_json_in_process(valkey.url, "doctor"))["problems"]
 
 
 async def _has_no_lag(admin: Admin, group: str) -> bool:
