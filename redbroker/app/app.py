@@ -575,11 +575,11 @@ class RedBroker(StreamSources):
 
     @contextlib.asynccontextmanager
     async def sending(self, _: Any = None) -> AsyncIterator[None]:
-        """Run the app without its handlers, jobs and streams. So a web server can send what other processes handle.
+        """Run the app without its groups, jobs and streams. So a web server can send what other processes handle.
 
         web = FastAPI(lifespan=app.sending)
 
-        If Redis is away, a web server starts without it, and its sends wait.
+        Handlers with `broadcast=True` do run. If Redis is away, a web server starts without it, and its sends wait.
 
         Within `app.test()`, it does nothing, because the app runs already. Otherwise a second start raises
         RuntimeError.

@@ -64,6 +64,8 @@ def render_services(service_map: ServiceMap) -> RenderableType:
             subject = f"queue {subject}"
         elif link["group"] is not None:
             subject += f" as {escape_controls(link['group'])}"
+        elif link["direction"] == "reads":
+            subject += " (broadcast)"
         row = (link["direction"], subject, describe_rate(link), describe_link(link), get_style(link))
         rows_by_service.setdefault(link["service"], []).append(row)
     all_rows = [row for rows in rows_by_service.values() for row in rows]

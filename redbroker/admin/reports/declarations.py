@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, NotRequired, TypedDict
 
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
+from redbroker.base.types import BROADCAST
 from redbroker.engine.reports.declarations import (
     REPLY_KINDS,
     Entry,
@@ -149,6 +150,7 @@ async def load_declarations(engine: Engine, extensions: ReportExtensions, reques
         uses += [Use(name, "", version) for version in versions.list_senders(name, created_ms)]
         for group in sorted(facts.groups):
             uses += versions.list_reads(name, group, created_ms, is_renamed=(group, name) in former_names)
+        uses += [Use(name, BROADCAST, version) for version in versions.list_running_readers(name, BROADCAST)]
         for group in hidden_groups:
             hidden_uses += all_versions.list_reads(name, group, created_ms, is_renamed=(group, name) in former_names)
         uses += [Use(name, group, Version("", 0, False, reason=UNREADABLE)) for group in facts.unreadable_groups]
@@ -204,7 +206,7 @@ class Versions:
         is_queue = name == topic and name in self._facts.queues
         # If the group shows no sign of reading the topic, only running code that declares it counts.
         if not (members or is_queue or topic in group.lags or topic in group.last_services):
-            return [version for version in self._declared if version.is_running and version.list_entries(topic, name)]
+            return self.list_running_readers(topic, name)
         versions = [version for version in self._declared if version.list_entries(topic, name)]
         if group.type in ("classic", "consumer"):  # a group with this name may have been deleted since they ran
             last_service = group.last_services.get(topic)
@@ -219,6 +221,10 @@ class Versions:
         if current_versions or has_read_earlier_topic or not (members or is_queue or topic in group.lags):
             return current_versions
         return [Version(group.last_services.get(topic, ""), 0, bool(members), reason=NEVER_DECLARED_CODE)]
+
+    def list_running_readers(self, topic: str, group: str) -> list[Version]:
+        """Return the running versions that declare that they read a topic in a group."""
+        return [version for version in self._declared if version.is_running and version.list_entries(topic, group)]
 
     def list_senders(self, topic: str, created_ms: int) -> list[Version]:
         """Return, of each service that sends to a topic, the versions that run, or else the last one.

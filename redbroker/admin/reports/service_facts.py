@@ -141,8 +141,8 @@ class ServiceFacts(NamedTuple):
         """
 
         def is_related(seen: SeenReport) -> bool:
-            flows = seen.report.rates
-            return any(flow.topic in self.topics and (not flow.group or flow.group in self.groups) for flow in flows)
+            flows = [flow for flow in seen.report.rates if flow.topic in self.topics]
+            return any(not flow.has_group or flow.group in self.groups for flow in flows)
 
         return self._replace(
             processes=list(filter(is_related, self.processes)),

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.admin.reports.lag import get_due, get_due_s
 from redbroker.admin.reports.problems.symptoms import assess_link
 from redbroker.admin.reports.waiting_keys import NO_MEMBER, summarize_keys
+from redbroker.base.types import BROADCAST
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.dead_letters import DeadLetterRow
@@ -47,7 +48,7 @@ def find_links(
     as a part of its main topic, to which `owner_topics` maps it.
     """
     reported = _collect_reports(facts, owner_topics)
-    links = [_build_link(key, rate) for key, rate in reported.rates.items() if not key.group]
+    links = [_build_link(key, rate) for key, rate in reported.rates.items() if key.group in ("", BROADCAST)]
     letters_by_group = defaultdict[str | None, list["DeadLetterRow"]](list)
     for letters in dead_letters:
         letters_by_group[letters["group"]].append(letters)
@@ -165,7 +166,7 @@ def _build_link(key: LinkKey, records_per_s: float | None) -> LinkRow:
         "health": "fine",
         "problem": None,
         "severity": None,
-        "group": key.group or None,
+        "group": None if key.group in ("", BROADCAST) else key.group,
         "members": None,
         "lag": None,
         "due": None,

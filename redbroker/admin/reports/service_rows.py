@@ -29,7 +29,7 @@ class LinkRow(MapPart):
     direction: Literal["writes", "reads"]
     records_per_s: float | None
     """Of all processes in the last half minute. None if it is unknown."""
-    # The others are None, 0 or False if it writes:
+    # The others are None, 0 or False if it writes, or reads with broadcast handlers:
     group: str | None
     members: int | None
     """The living members of this service that read the topic."""

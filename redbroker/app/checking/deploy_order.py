@@ -10,6 +10,7 @@ from redbroker.app.checking.parties import Party, get_shape
 from redbroker.app.checking.results import join_names
 from redbroker.app.checking.samples import Sample
 from redbroker.app.shapes.compare import Finding, compare
+from redbroker.base.types import BROADCAST
 
 NAMED_FIELDS_MAX = 10
 
@@ -55,10 +56,10 @@ def advise_reader(
             return Advice(advice.order, (first_step, _describe_sender_step(other_senders, findings), last_step))
         return advice
     services = join_names(sender.service for sender in senders)
-    later_steps = (
-        _describe_sender_step(senders, findings),
-        f"When {reader.group} has handled the older records, deploy this version.",
-    )
+    last_step = f"When {reader.group} has handled the older records, deploy this version."
+    if reader.group == BROADCAST:  # a new process gets no older records
+        last_step = "Deploy this version."
+    later_steps = (_describe_sender_step(senders, findings), last_step)
     is_renamed = any(finding.kind == "renamed" for finding in findings)
     if not is_renamed and _can_read_new_form(old_readers, reader):
         alternative = f" Or give {new_fields} a default." if new_fields else ""

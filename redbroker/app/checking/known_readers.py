@@ -14,6 +14,7 @@ from redbroker.app.shapes.rejections import build_explainer
 from redbroker.app.shapes.shape import UNREADABLE, Shape, decode_shape
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
+from redbroker.base.types import BROADCAST
 from redbroker.engine.groups.renames import find_new_name
 
 if TYPE_CHECKING:
@@ -178,5 +179,7 @@ def _is_call(row: DeclarationRow) -> bool:
 
 
 def _name_group(row: DeclarationRow) -> str:
+    if row["group"] == BROADCAST:
+        return f"The broadcast handler of the service {row['service']}"
     kind = "queue" if row["is_queue"] else "group"
     return f"The {kind} {row['group']} of the service {row['service']}"

@@ -4,6 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
+from redbroker.base.types import BROADCAST
+
 if TYPE_CHECKING:
     from redbroker.app.shapes.compare import Finding, Verdict
 
@@ -37,4 +39,6 @@ def join_names(names: Iterable[str], word: str = "and") -> str:
 
 
 def name_reader(group: str, *, is_queue: bool) -> str:
+    if group == BROADCAST:
+        return "the broadcast handler"
     return f"the queue {group}" if is_queue else f"the group {group}"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, get_origin
 
 from redbroker.app.values.json_schemas import as_draft_7, written_schema
 from redbroker.app.values.value_types import fields_of, format_type, members_of
+from redbroker.base.types import BROADCAST
 from redbroker.client.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ class Document:
 
     def _add_handlers(self, declared: Declarations) -> None:
         """Add the operations of each subscription: what it receives, and the topics to which it sends."""
-        for subscription in declared.subscriptions:
+        for subscription in declared.list_handlers():
             for event_type, function in subscription.functions.items():
                 self.add_receive(subscription.topic.name, subscription.group, event_type, function)
             self.add_sends(subscription.options["to"], subscription.dlq)
@@ -128,7 +129,8 @@ class Document:
 
         `selector` says which messages it reads: a type of event, the name of a job function, or Any for all.
         """
-        name = f"receive.{topic}.{group}"
+        has_group = group != BROADCAST
+        name = f"receive.{topic}.{group if has_group else 'broadcast'}"
         if isinstance(selector, str):
             name += f".{selector}"
         elif selector is not Any:
@@ -142,7 +144,7 @@ class Document:
             messages=[message] if message else None,
             reply=reply,
             description=read_docstring(function) if function else None,
-            bindings=_kafka_bindings(groupId={"type": "string", "enum": [group]}),
+            bindings=_kafka_bindings(groupId={"type": "string", "enum": [group]} if has_group else None),
         )
 
     def add_sends(self, *topics: str | None, reply: Json | None = None) -> None:

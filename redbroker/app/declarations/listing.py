@@ -12,6 +12,7 @@ from redbroker.app.shapes.describe import describe_read, describe_written
 from redbroker.app.shapes.shape import Shape
 from redbroker.app.values.tag_fields import find_tag_field
 from redbroker.app.values.value_types import format_type, members_of
+from redbroker.base.types import BROADCAST
 from redbroker.engine.reports.declarations import Role
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ class Declaration:
     """One type that an app reads from a topic or queue, or could send to it.
 
     role        an app has "send" for each topic that it declares. Only `evidence` shows that it does send there
-    group       of a reader; for a queue, its name. Empty for a sender
+    group       of a reader; for a queue, its name; for broadcast handlers, `BROADCAST`. Empty for a sender
     name        of the type or the job function, for people
     shape       of a value, or of the arguments of a job function. If it is None, `reason` says why
     tag_field   the field that names the type of a record. It is "function" for a job function
@@ -91,6 +92,8 @@ def iterate_declarations(declared: Declarations) -> Iterator[Declaration]:
         inbox_ms = min((candidate._keep_ms for candidate in inboxes), default=0)
         for declaration in _declare_read_types(declared.topics[subscription.topic.name], subscription):
             yield replace(declaration, inbox_ms=inbox_ms)
+    for name in declared.broadcasts:
+        yield declare_type("read", declared.topics[name], group=BROADCAST)
     if declared.jobs is not None:
         for declaration in declared.jobs.iterate_declarations():
             if declaration.role == "send" and declaration.topic in evidence:

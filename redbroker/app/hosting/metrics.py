@@ -40,7 +40,7 @@ COUNTERS = {
     "handled": "Records whose handler returned.",
     "retried": "Failed attempts at records after which a retry follows.",
     "dead": "Records given up as dead letters. With exactly_once, they count before their transaction is committed.",
-    "skipped": "Records skipped because they could not be decoded.",
+    "skipped": "Records skipped because they could not be decoded, or because a broadcast handler has failed.",
     "unhandled": "Records of a type for which the group has no handler.",
     "inbox_skipped": "Records and jobs that an inbox has recognised as handled before.",
 }

@@ -10,6 +10,7 @@ An app that stops accepts no new calls. Those that have begun may finish within 
 
 import asyncio
 import contextvars
+import logging
 import math
 import threading
 import time
@@ -28,6 +29,8 @@ from redbroker.client import blocking_client
 from redbroker.client.forks import after_fork, check_fork
 from redbroker.client.loop_call import LoopCall
 from redbroker.engine.startup import is_outage, is_temporary
+
+log = logging.getLogger(__name__)
 
 PATIENCE_S = 2.0
 """How long a call repeats an attempt to connect that has failed, unless `max_block_ms` is set: a web request waits."""
@@ -184,6 +187,8 @@ class AppLoop:
         self._unfinished_calls: set[object] = set()  # a stop waits for them, also if they have not begun
         self._start_failure_count = 0
         self._start_error: BaseException | None = None
+        self.late_since_s: float | None = None
+        """When `start` was called, for as long as the program goes on without the app, because Redis is away."""
 
     @property
     def is_in_sending_thread(self) -> bool:
@@ -263,6 +268,39 @@ class AppLoop:
         return nullcontext() if self.blocking_test is None else self.blocking_test._resume_queues(queues)
 
     # --- called by other threads ---------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the app in a thread, unless it runs. If Redis is away, return, and keep trying in the background.
+
+        Raises an error that will not end by itself.
+        """
+        if self.loop is not None or self.late_since_s is not None:
+            return
+        began_s = time.monotonic()
+        if not self._try_to_start():
+            self.late_since_s = began_s
+            log.warning("The app cannot reach its storage. It keeps trying, and its broadcast handlers then catch up.")
+            threading.Thread(target=self._keep_starting, name="redbroker-start", daemon=True).start()
+
+    def _try_to_start(self) -> bool:
+        """Return whether the app has started within the patience of a call. Raises an error that is not temporary."""
+        try:
+            self.run(lambda: asyncio.sleep(0), only_reads=True)
+        except Exception as error:
+            if is_temporary(error):
+                return False
+            raise
+        return True
+
+    def _keep_starting(self) -> None:
+        """Try to start the app until it runs. After an error that is not temporary, leave that to the next `start`."""
+        try:
+            while not self._try_to_start():
+                time.sleep(START_AGAIN_S)
+        except Exception:
+            log.exception("The app cannot start.")
+        finally:
+            self.late_since_s = None
 
     def run[T](
         self,

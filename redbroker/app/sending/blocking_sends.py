@@ -30,6 +30,16 @@ class BlockingApp:
         self._calls = calls
         self._sender = sender
 
+    def start(self) -> None:
+        """Start the app in a thread, as the first send does, so that its broadcast handlers run from now on.
+
+        app.blocking.start()
+
+        Call it in each process, after its fork. If the app runs, it returns at once, so each web request can call it.
+        If Redis is away, it returns after about 2 s, and keeps trying. It raises other errors, as of a wrong password.
+        """
+        self._calls.start()
+
     def send[K = bytes, V = bytes](
         self,
         topic: str | TopicOf[K, V],
@@ -46,7 +56,7 @@ class BlockingApp:
 
         The other arguments are those of a topic's `send`.
 
-        If the app does not run in this process, the first call starts it in a thread, without its handlers.
+        If the app does not run in this process, the first call starts it in a thread, as `app.sending` would.
 
         Raises `SerializationError` if key or value cannot be encoded, `DeliveryError` if the record cannot be stored,
         and RuntimeError if the call would block the event loop of the app.
@@ -78,7 +88,7 @@ class BlockingTopic[K = bytes, V = bytes]:
 
         The other arguments are those of a topic's `send`.
 
-        If the app does not run in this process, the first call starts it in a thread, without its handlers.
+        If the app does not run in this process, the first call starts it in a thread, as `app.sending` would.
 
         Raises `SerializationError` if key or value does not have its type, `DeliveryError` if the record cannot be
         stored, and RuntimeError if the call would block the event loop of the app.

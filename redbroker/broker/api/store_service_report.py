@@ -9,6 +9,7 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.troubles import Owner
+from redbroker.base.types import BROADCAST
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.reports.service_reports import REPORT_BYTES_MAX, Flow, decode_report, store_report
@@ -62,6 +63,8 @@ async def store_service_report(request: Any, ctx: RequestContext) -> Any:
 
 
 def _may_own(owner: Owner, ctx: RequestContext) -> bool:
+    if owner.topic and not owner.group:  # a producer, or a broadcast handler
+        return is_permitted(Flow(owner.topic), ctx) or is_permitted(Flow(owner.topic, BROADCAST), ctx)
     if owner.topic:
         return is_permitted(Flow(owner.topic, owner.group), ctx)
     return not owner.group or ctx.allows(Permission.READ_GROUP, owner.group, quiet=True)
@@ -72,4 +75,4 @@ def is_permitted(flow: Flow, ctx: RequestContext) -> bool:
     if not flow.group:
         return ctx.allows(Permission.WRITE_TOPIC, flow.topic, quiet=True)
     may_read_topic = ctx.allows(Permission.READ_TOPIC, flow.topic, quiet=True)
-    return may_read_topic and ctx.allows(Permission.READ_GROUP, flow.group, quiet=True)
+    return may_read_topic and (not flow.has_group or ctx.allows(Permission.READ_GROUP, flow.group, quiet=True))

@@ -91,6 +91,7 @@ class Consumer:
         self._default_assignor: str | None = None  # for `Membership`; a subscription sets it before it subscribes
         self._label: MemberLabel | None = None  # for `Membership`; an app sets it before it subscribes
         self._member_ids_to_remove: set[str] = set()  # for `Membership`; a restarted runner passes it on
+        self._only_listens = False  # set before it opens: it leaves the polls and duties of a reader to others
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stack = contextlib.AsyncExitStack()
 
@@ -123,7 +124,8 @@ class Consumer:
         except BaseException:
             await self._stack.aclose()
             raise
-        engine.start_reading()
+        if not self._only_listens:
+            engine.start_reading()
         self._open_engine = engine
         self._assignment.topics = engine.topics
         keep_freed_memory(self.config.prefetch_bytes)
@@ -138,6 +140,7 @@ class Consumer:
             count_truncation=self.commits.count_truncation,
             check_group_is_new=self.commits.check_group_is_new if logs_skipped_records else None,
             troubles=self._connection._troubles,
+            moves_events=not self._only_listens,
         )
         self._start_task("fetch", self._open_fetcher.run())
         self._start_task("log ends", LogEnds(engine.log, self.config, self._partitions).run())

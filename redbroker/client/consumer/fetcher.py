@@ -79,6 +79,7 @@ class Fetcher:
     fetch_committed   returns the committed offsets
     count_truncation  is called with the partition, the epoch of the lost records, and the new end of the log
     discard           discards the decoded records of a partition
+    moves_events      whether it appends the delayed events of its partitions. With `kafka://`, the workers do that
     in_group          whether a group assigns the partitions. It also handles topics that are deleted and created again
     arrived           an event that is set when the caller may find new records or an error
     """
@@ -94,9 +95,10 @@ class Fetcher:
         count_truncation: Callable[[TopicPartition, int, int], None],
         check_group_is_new: Callable[[], Awaitable[bool]] | None = None,
         troubles: Troubles | None = None,
+        moves_events: bool = True,
     ) -> None:
         self._engine = engine
-        self._mover_duties = engine.mover_duties if isinstance(engine, Engine) else MoverDuties()  # or workers move
+        self._mover_duties = engine.mover_duties if isinstance(engine, Engine) and moves_events else MoverDuties()
         self._config = config
         self._partitions = partitions
         self._fetch_committed = fetch_committed

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 import orjson
 
 from redbroker.base.troubles import Owner, State, Trouble
+from redbroker.base.types import BROADCAST
 from redbroker.engine.rules.member_label import shorten_name
 
 if TYPE_CHECKING:
@@ -53,6 +54,11 @@ class Flow(NamedTuple):
     topic: str
     group: str = ""
     dead_letter_topic: str = ""
+
+    @property
+    def has_group(self) -> bool:
+        """Whether it is read by a real group or queue, and not by broadcast handlers."""
+        return self.group not in ("", BROADCAST)
 
 
 class OutboxState(NamedTuple):
@@ -125,7 +131,7 @@ class ServiceReport(NamedTuple):
     @property
     def groups(self) -> set[str]:
         """The groups and queues in which it reads."""
-        return {flow.group for flow in self.rates if flow.group}
+        return {flow.group for flow in self.rates if flow.has_group}
 
     @property
     def can_leave_work(self) -> bool:

@@ -35,10 +35,16 @@ class Broadcasts:
             if topic is None:  # it was deleted just now, so all that it will have is new
                 continue
             positions = await load_ends(engine, topic)
-            if self._declared.sender.late_start is not None:  # ask only now: it may have gone on during the request
-                began_ms = int((time.time() - (time.monotonic() - self._began_s)) * 1000)
-                positions = await move_back(engine, topic, positions, began_ms)
+            late_since_s = self._find_late_since_s()  # only now: the program may have gone on during the request
+            if late_since_s is not None:
+                missed_s = time.monotonic() - late_since_s
+                positions = await move_back(engine, topic, positions, time_ms=int((time.time() - missed_s) * 1000))
             self._positions |= positions
+
+    def _find_late_since_s(self) -> float | None:
+        """Return when the start has begun, if the program has gone on without Redis. Otherwise return None."""
+        sender = self._declared.sender
+        return self._began_s if sender.late_start is not None else sender.calls.late_since_s
 
     def list_runner_factories(self) -> list[Callable[[], Runner]]:
         """Return a function for each topic that creates its runner, at the start and for each restart."""

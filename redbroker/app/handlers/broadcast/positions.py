@@ -45,6 +45,8 @@ async def move_back(engine: ClientEngine, topic: Topic, ends: Positions, time_ms
     appended since a restart or failover, even with old timestamps, as events have that were due during the outage.
     """
     since_ms = time_ms - MARGIN_MS
+    if topic.created_ms >= since_ms:
+        return {}
     last_earlier_epoch = (since_ms - EPOCH_ZERO_MS) // 1000
     indexes = range(topic.partitions)
     first_records = await engine.log.find_time([(topic, index, since_ms) for index in indexes])

@@ -13,25 +13,27 @@ from typing import Any
 
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.context import Context
-from redbroker.app.calls.failures import Failures
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.labels import format_function_names
+from redbroker.app.calls.outage_watch import format_reason
 from redbroker.app.calls.runner import Runner
+from redbroker.app.handlers.broadcast.open_transactions import watch_open_transactions
 from redbroker.app.handlers.broadcast.positions import Position, Positions
 from redbroker.app.handlers.call.handler_functions import decode_with_type
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.sending.sender import RunningInstance, Sender
 from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.base.error_text import format_error
 from redbroker.base.progress import DueStep
-from redbroker.base.troubles import Owner
+from redbroker.base.troubles import SKIPPED_S, Owner, TroubleKey
 from redbroker.base.types import BROADCAST, TopicPartition, format_record_position
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.failure_headers import find_earlier_attempts
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
+from redbroker.engine import Engine
 from redbroker.engine.reports.service_reports import Flow
 
 log = logging.getLogger(__name__)
@@ -40,6 +42,7 @@ CONSUMER_SETTINGS: Mapping[str, Any] = {
     "auto_offset_reset": "earliest",  # for what is newer than the process, and after retention has passed it
     "undecodable": "skip",  # for broken batches
 }
+GROUP_HEALTH_KEYS = ("held_back", "waiting_key_s", "retried", "dead", "unhandled", "inbox_skipped", "outages")
 
 
 class BroadcastRunner(Runner):
@@ -63,6 +66,7 @@ class BroadcastRunner(Runner):
     ) -> None:
         connection = instance.connection
         self._consumer = Consumer(storage=connection, config={**settings, **CONSUMER_SETTINGS})
+        self._consumer._only_listens = True  # so hundreds of such processes cost Redis as little as idle senders
         super().__init__(self._consumer)
         self._topic = subscriptions[0].topic
         self.name = f"The broadcast of {self._topic.name}"
@@ -79,7 +83,7 @@ class BroadcastRunner(Runner):
             storage_url=connection.settings.storage_url,
         )
         self.threads = self._chain.threads
-        self.failed_work: Failures = Failures(Owner(BROADCAST, self._topic.name), connection._troubles, sender.clock.now_s)
+        self._troubles = connection._troubles
         self._handlers: dict[Subscription, Handler] = {}
         for subscription in subscriptions:
             if annotation_problem := subscription.check_handler():
@@ -93,13 +97,16 @@ class BroadcastRunner(Runner):
     # --- running -------------------------------------------------------------------------------------------------
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
-        """Subscribe, set the position of each partition that has one, and start the task that reads."""
+        """Subscribe, set the position of each partition that has one, and start reading."""
         self._consumer.subscribe([self._topic.name])
         for state in self._consumer._partitions.values():
             assert state.topic is not None
             if position := self._positions.get((state.topic.id, state.partition.partition)):
                 state.seek(position.offset, position.leader_epoch)
-        return [self._supervisor.start(self._read())]
+        loops = [self._read()]
+        if isinstance(self._engine, Engine):  # with `kafka://`, the brokers watch them
+            loops.append(watch_open_transactions(self._engine))
+        return [self._supervisor.start(loop) for loop in loops]
 
     async def _read(self) -> None:
         """Handle each record until cancelled. Raises the error of a read that no retry can solve."""
@@ -107,7 +114,7 @@ class BroadcastRunner(Runner):
         async for record in self._consumer:
             # A task of its own outlasts a stop of this one, and keeps a handler's context variables from later records.
             self._handling = asyncio.create_task(self._handle(record))
-            await asyncio.shield(self._handling)
+            await await_shielded(self._handling)
 
     async def _drain(self) -> None:
         """Stop reading, give the handlers `drain_s` for the current record, and note the positions."""
@@ -135,23 +142,34 @@ class BroadcastRunner(Runner):
 
     async def _call(self, subscription: Subscription, record: ConsumerRecord, span: Any) -> None:
         """Decode a record, and call one handler with it. If either fails, report that, and do not raise."""
-        function_name = format_function_names(subscription.functions.values())
         try:
             _, decoded = decode_with_type(subscription, record)
             origin = find_earlier_attempts(record, self._topic.name)
             context = Context(decoded, origin, BROADCAST, self._sender.send, self._sender.app)
             await self._handlers[subscription].run(decoded.value, context)
         except Exception as error:
-            name = format_record_position(record.topic, record.partition, record.offset)
             record_error(span, error)
-            self._chain.note_failure(record, error)
-            self._chain.counts.skipped += 1
-            self.failed_work.note(function_name, name, error, attempt=1, delay_s=None)
-            message = "%s has failed in the broadcast handler %s, which goes on with the next record: %s"
-            self._chain.failure_log.add(log, logging.ERROR, error, message, name, function_name, format_error(error))
+            self._report_failure(subscription, record, error)
         else:
             self._chain.counts.handled += 1
-            self.failed_work.success_counts[function_name] += 1
+
+    def _report_failure(self, subscription: Subscription, record: ConsumerRecord, error: Exception) -> None:
+        """Count and log a record that a handler has not handled, and put it on the list of problems."""
+        self._chain.note_failure(record, error)
+        self._chain.counts.skipped += 1
+        position = format_record_position(record.topic, record.partition, record.offset)
+        function = format_function_names(subscription.functions.values())
+        message = "%s has failed in the broadcast handler %s, and is skipped: %s"
+        self._chain.failure_log.add(log, logging.ERROR, error, message, position, function, format_error(error))
+        self._troubles.note(
+            TroubleKey(self.find_owner(), "broadcast", function),
+            "skipped",
+            line=None,
+            reason=f"{position} has failed with {format_reason(error)}",
+            remedy="Fix the error. A broadcast handler does not get a record again.",
+            function=function,
+            ends_in_s=SKIPPED_S,
+        )
 
     # --- what the app asks ---------------------------------------------------------------------------------------
 
@@ -162,6 +180,10 @@ class BroadcastRunner(Runner):
     @property
     def failure_message(self) -> str:
         return f"{self.name} failed, and handles no more records"
+
+    def find_owner(self) -> Owner:
+        """Return its topic without a group, so that the list of problems names the service."""
+        return Owner(topic=self._topic.name)
 
     def count_records(self) -> list[tuple[Flow, int]]:
         """Return the records that it has finished, for the map of services."""
@@ -190,7 +212,7 @@ class BroadcastRunner(Runner):
             "handled": counts.handled,
             "skipped": counts.skipped + sum(self._consumer.skipped().values()),
             "outage": None,
-            **dict.fromkeys(("held_back", "waiting_key_s", "retried", "dead", "unhandled", "inbox_skipped", "outages"), 0),
+            **dict.fromkeys(GROUP_HEALTH_KEYS, 0),
         }
 
     def list_due_steps(self) -> list[DueStep]:
