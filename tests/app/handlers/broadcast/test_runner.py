@@ -317,7 +317,7 @@ async def test_the_map_and_the_check_know_it_while_it_runs(valkey: Server) -> No
 @pytest.fixture
 def worker(valkey: Server) -> Iterator[Any]:
     with WorkerProcess(valkey.url) as process:
-        yield SimpleNamespace(url=f"kafka://127.0.0.1:{process.port}")
+        yield SimpleNamespace(url=f"kafka://127.0.0.1:{process.wait_ready()}")
 
 
 @pytest.mark.parametrize("storage", ["valkey", "cluster", "worker"])

@@ -81,7 +81,7 @@ async def test_the_cost_of_500_apps(setup: str, commands_per_event_max: int) -> 
             replica = servers.enter_context(Server("--replicaof", "127.0.0.1", str(master.port)))
             wait_until(lambda: replica.info("master_link_status") == "up")
         if setup == "worker":
-            url = f"kafka://127.0.0.1:{servers.enter_context(WorkerProcess(url)).port}"
+            url = f"kafka://127.0.0.1:{servers.enter_context(WorkerProcess(url)).wait_ready()}"
         async with run_apps(url, count, received) as [sender, *_]:
             await asyncio.sleep(SETTLE_S)
             at_first = read_usage(master)
