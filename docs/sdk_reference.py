@@ -56,7 +56,7 @@ A blocking method has the arguments, result and errors of the async method that 
 that have a section here. In a blocking transaction, `t.send` returns None instead of a `Delivery`.
 
 You need not start an app to use `.blocking`. If the app does not run in this process, the first call starts it in a
-thread, without its handlers. A call that would block the event loop of the app raises RuntimeError."""
+thread, as `app.sending` would. A call that would block the event loop of the app raises RuntimeError."""
 
 
 @functools.cache

@@ -5,7 +5,6 @@ consumer ──► reader.py ──► order/ ──► call/ ──► ../calls
 
 Each folder imports only those below it:
 
-broadcast/  the handlers without a group, which need little of the rest
 start/    what a group checks before it reads; `formerly=`
 call/     one call of a handler, and what becomes of its records: done, a retry, or a dead letter
 commit/   stores what is done: the offset, and the notes in its metadata
@@ -25,6 +24,8 @@ health.py, due_steps.py            the state for `app.health()`, and the steps w
 deleted_topics.py                  reports a topic that is deleted while it is read
 erasures.py                        forgets the records that `topic erase` has removed
 key_reporter.py, key_requests.py   show waiting keys to operators, and follow their requests
+
+broadcast/ runs the handlers without a group, which need none of these files.
 
 A declaration needs only these, which import none of the folders:
 

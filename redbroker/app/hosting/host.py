@@ -61,7 +61,7 @@ class Host:
         """Start an instance in this event loop, and make it the current one.
 
         If blocking calls have started the app in a background thread, that instance is stopped first. Raises
-        RuntimeError if any other instance runs. With `only_sends`, no handlers, jobs or streams run. `for_thread` means
+        RuntimeError if any other instance runs. With `only_sends`, only broadcast handlers run. `for_thread` means
         that the caller is that background thread.
         """
         await self.calls.claim(for_thread=for_thread)
@@ -80,7 +80,7 @@ class Host:
 
     @contextlib.asynccontextmanager
     async def only_sending(self, *, for_thread: bool = False) -> AsyncIterator[None]:
-        """Run an instance without handlers, jobs and streams during the block.
+        """Run an instance without groups, jobs and streams during the block.
 
         `for_thread` means that it runs in the background thread that serves blocking calls. It then tries only once to
         reach Redis, because those calls repeat the start themselves.

@@ -1,6 +1,6 @@
 """The event loop in which an app runs, for calls from other threads and event loops.
 
-If the app does not run in this process, the first call of a thread starts it in another one, without its handlers,
+If the app does not run in this process, the first call of a thread starts it in another one, without its groups,
 workers and streams. That thread ends with the process, or when the app starts to run.
 
 An app that stops accepts no new calls. Those that have begun may finish within a time limit, then they fail:
@@ -97,7 +97,7 @@ class ThreadedApp(Protocol):
 
 
 class SendingApp:
-    """The async context manager that `SendingThread` opens: it runs the app without its handlers, jobs and streams."""
+    """The async context manager that `SendingThread` opens: it runs the app without its groups, jobs and streams."""
 
     def __init__(self, app: ThreadedApp) -> None:
         self._app = app
