@@ -169,14 +169,14 @@ async def test_an_object_that_redis_does_not_know_keeps_its_other_records(copied
     await copied.send(ANN, BOB)
     await copied.copy_all()
     [lost] = [path for path in last.parent.iterdir() if path > last]
-    shutil.copy(lost, f"{lost}#1")
+    shutil.copy(lost, lost.with_name(f"{lost.name[:-8]}00000000#1"))
     keys = copied.partition.keys
     await copied.engine.storage.call(keys.objects, "ZREM", keys.objects, lost.name)
     eraser = copied.engine.extensions.create_bucket_eraser(copied.engine)
     await eraser.erase(copied.partition, Selection(ANN), end_offset=copied.end_offset - 2)
     assert await copied.search() == []
     await clean(copied.engine, copied.topic)
-    [rewritten] = [path for path in last.parent.iterdir() if path.name[:-8] == lost.name[:-8]]
+    [rewritten] = last.parent.glob(f"{lost.name[:-8]}*")
     assert find_in_bucket([rewritten.read_bytes()], *secrets_of(BOB))
 
 
