@@ -23,6 +23,7 @@ from redbroker.features.tier.status import load_tier_status
 from redbroker.features.tier.tier import WorkerTier
 from redbroker.settings.config import Settings
 from tests.support.bad_bucket import BadBucket
+from tests.support.command import own_process
 from tests.support.erasure import find_in_bucket, find_in_redis
 from tests.support.errors import raises_code
 from tests.support.gates import Gate
@@ -42,6 +43,7 @@ from tests.support.tiered import (
 )
 from tests.support.tiered_shop import ANN, BOB, OTHERS, SMALL, Shop, secrets_of
 from tests.support.waiting import until
+from tests.support.worker_process import WorkerProcess
 
 pytestmark = pytest.mark.slow
 
@@ -425,6 +427,27 @@ async def test_a_bucket_that_cannot_be_reached(valkey: Server, s3: S3Server, mon
             async with other_process(shop) as command:
                 with raises_code(ErrorCode.KAFKA_STORAGE_ERROR, "does not exist.*--bootstrap-server"):
                     await command.extensions.create_bucket_eraser(command).check(shop.partition)
+
+
+@pytest.mark.parametrize("engine", in_long("s3"), indirect=True)
+async def test_a_command_without_access_can_use_a_worker(
+    copied: Shop, valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await copied.send(ANN, BOB)
+    await copied.engine.workers.deregister()
+    words = ("topic", "erase", "orders", "--key", ANN.decode(), "--yes")
+    with WorkerProcess(valkey.url) as worker:
+        port = await asyncio.to_thread(worker.wait_ready)
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+        refused = await asyncio.to_thread(own_process, *words, "--storage", valkey.url)
+        assert (refused.code, "--bootstrap-server" in refused.err) == (1, True), refused
+        assert await copied.read() == copied.expected
+        done = await asyncio.to_thread(own_process, *words, "--bootstrap-server", f"127.0.0.1:{port}")
+        assert done.code == 0, done
+        assert ANN.decode() not in worker.log()
+    copied.expected = [record for record in copied.expected if record.key != ANN]
+    await copied.verify()
+    assert find_in_redis(valkey, *secrets_of(ANN)) == []
 
 
 @pytest.mark.parametrize("has_owner", [True, False])

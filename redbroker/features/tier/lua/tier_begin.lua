@@ -29,7 +29,8 @@ if not copied then
   redis.call('HSET', state, 'first', log_start, 'tiered', copied, 'tiered_written', trimmed, 'tiered_ms', copied_ms)
 end
 
-if copied == log_end and copied_written ~= written then -- an erasure has changed the size of batches before their copy
+-- If an erasure has changed the size of batches before their copy, some bytes would seem to wait for ever.
+if copied == log_end and copied_written ~= written and redis.call('HEXISTS', state, 'erased') == 1 then
   allow_when_full(state)
   redis.call('HSET', state, 'tiered_written', written)
 end
