@@ -228,6 +228,7 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a slow machine, the same requests must take the short way."""
     monkeypatch.setattr(follower, "REPLY_ITERATIONS", 1_000_000)
     monkeypatch.setattr(reading, "PROVEN_S", 60.0)
+    monkeypatch.setattr(reading, "TRUSTED_S", 600.0)
     monkeypatch.setattr(follower, "STATE_VALID_S", 600.0)
 
 

@@ -228,7 +228,8 @@ async def test_a_busy_worker_does_not_send_erased_records_from_its_memory(
     engine.log.keep_recent(1 << 20)
 
     async def read_keys(offset: int) -> tuple[list[bytes | None], bool]:
-        [reply] = await engine.log.read([Read(topic, 0, offset, 1 << 20, recent=True)], max_bytes=1 << 20)
+        read = Read(topic, 0, offset, 1 << 20, recent=True)
+        [reply] = await engine.log.read([read], max_bytes=1 << 20, after_wait=True)
         result = value_or_raise(reply)
         batches = [batch for part in result.slices for batch in find_batches(bytes(part.batches))]
         batches += [stored.batch for stored in result.batches]
