@@ -13,10 +13,10 @@ Each folder imports only those below it:
     assembly.py        checks the servers, and builds the engine
     lossy_masters.py   refuses a Redis that is known to lose data
     roles/             the parts and tasks of writing, reading and maintaining
+    erasure/           removes the records of one key from a partition
     extensions.py      what it needs of the features jobs, tier and quorum, which it does not import
     startup.py         starts the embedded server, and connects
     memory/  redis/    implement the storage: on fakeredis for tests, and on Redis
-    erasure/           removes the records of one key from a partition
     janitor/           retention and compaction, the election of who runs them, and the movers of delayed events
     transactions/      the transaction coordinator, and markers
     groups/            consumer groups, share groups and Kafka's streams groups, and their offsets
