@@ -322,6 +322,19 @@ async def test_a_key_is_passed_as_it_was_sent(valkey: Server, key: Any, other_ke
 
 
 @pytest.mark.virtual_time
+async def test_the_dead_letters_of_a_stream_go_and_it_reads_on(valkey: Server) -> None:
+    app = RedBroker(valkey.url, application_id="totals")
+    app.stream("orders", key=str, value=int, partitions=1, dlq="parked").map(lambda number: 6 // number).to("shares")
+    async with app, Admin(valkey.url) as admin:
+        await app.send("orders", 0, key="ann")
+        await until(lambda: list_keys(valkey, "parked"))
+        assert (await admin.erase_key("orders", "ann")).dead_letters == 1
+        await app.send("orders", 2, key="bob")
+        await until(lambda: list_keys(valkey, "shares") == [b"bob"])
+    assert list_keys(valkey, "parked") == []
+
+
+@pytest.mark.virtual_time
 async def test_it_names_copies_and_refuses_what_it_cannot_erase(valkey: Server) -> None:
     app = RedBroker(valkey.url, application_id="totals")
     orders = app.topic("orders", key=str, value=str, partitions=1)
