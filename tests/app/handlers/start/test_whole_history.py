@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,8 @@ from redbroker.engine import Engine
 from redbroker.engine.erasure.records import erase_records
 from redbroker.engine.erasure.selection import Selection
 from redbroker.engine.janitor import retention
+from redbroker.engine.log.partition import Partition
+from redbroker.engine.metadata.topic import Topic
 from tests.support import tiered
 from tests.support.apps import host_of
 from tests.support.engines import engine_on
@@ -104,6 +106,11 @@ async def shop(valkey: Server) -> Shop:
 async def engine(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
     monkeypatch.setattr(retention, "COMMIT_WAIT_S", 0)
     async with engine_on(valkey, compaction_cpu_share=1.0) as engine:
+
+        async def list_partitions(is_selected: Callable[[Topic], bool] = lambda _: True) -> list[Partition]:
+            return [engine.log.partitions.get(topic, 0) for topic in engine.topics.all().values() if is_selected(topic)]
+
+        monkeypatch.setattr(engine.janitor, "list_led_partitions", list_partitions)  # also if a worker leads them
         yield engine
 
 
@@ -285,15 +292,23 @@ async def test_a_history_in_the_bucket_is_whole(
     assert handled == list(range(40))
 
 
-async def test_it_works_through_a_worker(valkey: Server) -> None:
-    with running_workers(valkey.url, 1) as workers:
-        shop = Shop(f"kafka://{addresses_of(workers)}")
-        await shop.fill(**{"retention.ms": "-1"})
-        await shop.run(30)
-        await shop.trim(10)
-        assert format_time(shop.get_time_ms(10)) in await shop.run_until_refused("sums")
-        async with Admin(shop.url) as admin:
-            assert await admin.wait_for_group("totals", timeout_s=30) == ["orders"]
+@pytest.fixture(params=["redis", "worker"])
+def url(request: pytest.FixtureRequest, valkey: Server) -> Iterator[str]:
+    if request.param == "redis":
+        yield valkey.url
+    else:
+        with running_workers(valkey.url, 1) as workers:
+            yield f"kafka://{addresses_of(workers)}"
+
+
+async def test_one_group_catches_up_and_a_later_one_is_refused(url: str) -> None:
+    shop = Shop(url)
+    await shop.fill(**{"retention.ms": "-1"})
+    async with shop.build(), Admin(url) as admin:
+        assert await admin.wait_for_group("totals", timeout_s=60) == ["orders"]
+        assert shop.handled == list(range(30))
+    await shop.trim(10)
+    assert format_time(shop.get_time_ms(10)) in await shop.run_until_refused("sums")
 
 
 @pytest.mark.virtual_time
