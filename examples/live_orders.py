@@ -11,7 +11,7 @@ curl localhost:8000/orders --json '{"customer": "ann", "cents": 450}'
 import asyncio
 import socket
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Annotated
 
@@ -91,7 +91,7 @@ def disconnect(browser: asyncio.Queue[Placed]) -> None:
 
 
 @asynccontextmanager
-async def lifespan(web: FastAPI) -> AsyncIterator[None]:
+async def lifespan(web: FastAPI) -> AsyncGenerator[None]:
     async with engine.begin() as connection:
         await connection.run_sync(Base.metadata.create_all)  # in production: Alembic
     async with app.sending(web):  # with app.lifespan instead, you need no `redbroker run`
