@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.lookups import find_topic
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.erasure.request import Erasure
 
-NO_MATCH = "no record of {0} has this key; fix: write it as `redbroker consume {0} --keys` prints it"
-
 
 def erase(
     name: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics)],
@@ -38,7 +37,8 @@ def erase(
         str | None, typer.Option("--key", metavar="KEY", help="The key, as `consume --keys` prints it.")
     ] = None,
     key_base64: Annotated[
-        str | None, typer.Option("--key-base64", metavar="KEY", help="A binary key, as `consume --json` prints it.")
+        str | None,
+        typer.Option("--key-base64", metavar="KEY", help="A binary key, as `consume --format json` prints it."),
     ] = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
@@ -62,7 +62,7 @@ def erase(
 
     preview = run(dry_run=True)
     if not preview.total and (dry_run or not yes):  # with --yes it goes on, to finish what a crash has left
-        raise UsageError(NO_MATCH.format(name) + ". To finish an interrupted erasure, use --yes")
+        raise UsageError(_describe_no_match(name) + ". To finish an interrupted erasure, use --yes")
     print_warnings(_describe_unhandled(preview))
     details = {"topic": name, **dataclasses.asdict(preview)}
     if not confirm(f"erase {_describe(preview, name)}", yes=yes, dry_run=dry_run, output=output, details=details):
@@ -70,7 +70,7 @@ def erase(
         return
     erasure = run(dry_run=False)
     if not erasure.total:
-        raise UsageError(NO_MATCH.format(name))
+        raise UsageError(_describe_no_match(name))
     print_result(output, f"erased {_describe(erasure, name)}", {"topic": name, **dataclasses.asdict(erasure)})
     _print_remaining(erasure)
 
@@ -84,7 +84,7 @@ def _choose_key(text: str | None, encoded: str | None) -> str | bytes:
     try:
         return base64.b64decode(encoded, validate=True)
     except ValueError:
-        raise UsageError("--key-base64 is not base64; fix: copy the key from `redbroker consume --json`") from None
+        raise UsageError("the key is not base64; fix: copy it from `redbroker consume TOPIC --format json`") from None
 
 
 def _describe(erasure: Erasure, topic: str) -> str:
@@ -94,6 +94,11 @@ def _describe(erasure: Erasure, topic: str) -> str:
         f" {format_count(erasure.dead_letters, 'dead letter')} and"
         f" {format_count(erasure.delayed_events, 'delayed event')}"
     )
+
+
+def _describe_no_match(topic: str) -> str:
+    command = format_command("consume", topic, options=["--keys"])
+    return f"no record of {topic} has this key; fix: write it as `{command}` prints it"
 
 
 def _describe_unhandled(erasure: Erasure) -> list[str]:
