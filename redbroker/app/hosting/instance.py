@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from redbroker.app.calls.probes import Probes
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
-    from redbroker.app.handlers.broadcast.broadcasts import Broadcasts
     from redbroker.app.handlers.runner import SubscriptionRunner
+    from redbroker.app.hosting.broadcasts import Broadcasts
     from redbroker.app.hosting.declarer import Declarer
     from redbroker.app.hosting.restarts import RestartableRunner
     from redbroker.app.noted_failures import NotedFailures
@@ -636,8 +636,8 @@ class Instance:
     def _create_broadcasts(self) -> Broadcasts:
         """Check the types that the broadcast handlers read, and return their part. It imports, as `_import_runners`."""
         with IMPORT_LOCK:
-            from redbroker.app.handlers.broadcast.broadcasts import Broadcasts
             from redbroker.app.hosting import restarts  # noqa: F401
+            from redbroker.app.hosting.broadcasts import Broadcasts
             from redbroker.app.sending import forwarded_ids  # noqa: F401
         for name in self._declared.broadcasts:
             self._declared.topics[name].check_types(drops_undecodable=True)

@@ -255,5 +255,5 @@ def test_each_process_gets_each_event_from_its_start_on(seed: int) -> None:
         asyncio._set_running_loop(None)
         sys.set_asyncgen_hooks(*hooks)
         for process in world.machine.processes:
-            process._thread_id = None  # a simulated event loop always counts as running
+            process._thread_id = None  # type: ignore[assignment]  # or it counts as running
             process.close()

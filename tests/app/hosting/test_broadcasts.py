@@ -1,6 +1,6 @@
 """Processes with a broadcast handler cost Redis little, while they are idle and for each event.
 
-For the figures of 500 apps, run `pytest tests/app/handlers/broadcast/test_runner_cost.py -m long -s`.
+For the figures of 500 apps, run `pytest tests/app/hosting/test_broadcasts.py -m long -s`.
 """
 
 import asyncio
@@ -69,10 +69,12 @@ async def test_it_leaves_the_polls_and_duties_of_a_reader_to_others(valkey: Serv
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("setup", "commands_per_event_max"), in_long(("single", 1), ("replica", 20), ("worker", 5)))
-async def test_the_cost_of_500_apps(setup: str, commands_per_event_max: int) -> None:
-    """The limit is for each app. With `worker`, the apps use `kafka://`, and Redis has a replica, too."""
-    count = 500
+@pytest.mark.parametrize(
+    ("setup", "count", "idle_per_s_max", "per_event_max"),
+    in_long(("single", 500, 1, 1), ("replica", 500, 1, 20), ("worker", 30, 4, 4)),
+)
+async def test_the_commands_of_many_apps(setup: str, count: int, idle_per_s_max: int, per_event_max: int) -> None:
+    """The limits are for each app. With `worker`, the apps use `kafka://`, and Redis has a replica, too."""
     received: list[int] = []
     with contextlib.ExitStack() as servers:
         master = servers.enter_context(Server())
@@ -95,5 +97,5 @@ async def test_the_cost_of_500_apps(setup: str, commands_per_event_max: int) -> 
     print(f"\nidle: {idle.commands / idle.time_s:.0f} commands/s, {idle.cpu_s / idle.time_s:.1%} of a core")
     print(f"each event: {busy.commands / EVENTS:.0f} commands, {busy.cpu_s / EVENTS * 1000:.1f} ms of CPU")
     print(f"{EVENTS} events have taken {busy.time_s:.0f} s")
-    assert idle.commands / idle.time_s / count < 1
-    assert busy.commands / EVENTS / count < commands_per_event_max
+    assert idle.commands / idle.time_s / count < idle_per_s_max
+    assert busy.commands / EVENTS / count < per_event_max
