@@ -186,10 +186,14 @@ class World:
     async def lose_last_writes(self) -> None:
         await self.send()
         self.redis.save()
-        await self.dice.choice([self.send, self.add_partition])()
+        lost_step = self.dice.choice([self.send, self.add_partition])
+        await lost_step()
         async with self._destroying():
             self._stop_redis()
             self._start_redis()
+        if lost_step == self.add_partition:
+            # A known limit of all consumers: if it is added again unseen, it has the same id and leader epoch.
+            await self.check()
 
     async def lose_everything(self) -> None:
         async with self._destroying():
