@@ -6,7 +6,7 @@ compared with where the logs have ended a moment ago.
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.groups import build_not_found_error, select_retry_topics
@@ -36,10 +36,13 @@ class NotCaughtUpError(TimeoutError):
     """The time is over. The message says what the group has left to do."""
 
 
-async def wait_until_caught_up(cluster: Cluster, name: str, timeout_s: float) -> list[str]:
+async def wait_until_caught_up(
+    cluster: Cluster, name: str, timeout_s: float, *, on_wait: Callable[[str], None] | None = None
+) -> list[str]:
     """Wait until a group has caught up, and return its topics. Raises `NotCaughtUpError` after `timeout_s`.
 
     It also waits for a group that does not exist yet, and through an outage. Other errors raise KafkaError.
+    `on_wait` is called once, with what the group has left to do when the wait begins.
     """
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + timeout_s
@@ -55,6 +58,9 @@ async def wait_until_caught_up(cluster: Cluster, name: str, timeout_s: float) ->
             return topics
         if now_s() >= deadline_s:
             raise NotCaughtUpError(f"group {name} has not caught up: {obstacle}")
+        if on_wait is not None:
+            on_wait(obstacle)
+            on_wait = None
         await asyncio.sleep(POLL_S)
 
 

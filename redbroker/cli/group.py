@@ -128,9 +128,12 @@ def wait(
     if timeout_ms is None:
         raise UsageError(f"--timeout takes a time such as {TIME_EXAMPLES}; not {timeout!r}")
 
+    def print_obstacle(obstacle: str) -> None:  # otherwise a mistyped name would show only after the timeout
+        print_note(escape_controls(f"waiting up to {timeout} for group {name}: {obstacle}"))
+
     async def wait_for_topics(cluster: Cluster) -> list[str]:
         try:
-            return await wait_until_caught_up(cluster, name, timeout_ms / 1_000)
+            return await wait_until_caught_up(cluster, name, timeout_ms / 1_000, on_wait=print_obstacle)
         except NotCaughtUpError as error:
             print(escape_controls(str(error)), file=sys.stderr)
             raise typer.Exit(EXIT_TOO_FAR_BEHIND) from None

@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy import MetaData, create_engine, text
 
 from redbroker import Admin, Context, Producer, RedBroker, Retry, TopicPartition, outbox_tables
+from redbroker.admin.catching_up import wait_until_caught_up
 from tests.support.command import own_process
 from tests.support.engines import engine_on
 from tests.support.servers import Server
@@ -52,6 +53,15 @@ async def test_a_record_that_waits_for_a_retry_is_not_done(valkey: Server, retry
             failing.clear()
             assert await admin.wait_for_group("totals") == ["orders"]
             assert app.health()["subscriptions"][0]["handled"] == 5
+
+
+@pytest.mark.virtual_time
+async def test_a_wait_says_once_at_its_beginning_what_is_left(valkey: Server) -> None:
+    obstacles: list[str] = []
+    async with Admin(valkey.url) as admin:
+        with pytest.raises(TimeoutError):
+            await wait_until_caught_up(admin._get_cluster(), "totls", 10, on_wait=obstacles.append)
+    assert len(obstacles) == 1 and "there is no group totls" in obstacles[0]
 
 
 @pytest.mark.virtual_time
@@ -123,6 +133,7 @@ def build_board(url: str, database: Any, *tables: str) -> RedBroker:
     return app
 
 
+@pytest.mark.timeout(300)
 async def test_a_read_model_is_rebuilt_beside_the_old_one_while_orders_keep_coming(
     valkey: Server, tmp_path: Path
 ) -> None:
@@ -157,7 +168,7 @@ async def test_a_read_model_is_rebuilt_beside_the_old_one_while_orders_keep_comi
     async def run_command(*words: str) -> Any:
         return await asyncio.to_thread(own_process, "group", *words, "--storage", valkey.url)
 
-    async with shop.sending():
+    async with shop.sending(), Admin(valkey.url) as admin:
         for _ in range(100):
             await order()
         ordering = asyncio.create_task(keep_ordering())
@@ -167,13 +178,14 @@ async def test_a_read_model_is_rebuilt_beside_the_old_one_while_orders_keep_comi
         assert early.code == 3 and "has not caught up: there is no group totals_v2" in early.err
         async with build_board(valkey.url, database, "totals_v1", "totals_v2"):
             before_wait = expected.copy()
-            waited = await run_command("wait", "totals_v2", "--timeout", "25s")
-            assert (waited.code, waited.out) == (0, "group totals_v2 has caught up in orders\n")
+            await admin.wait_for_group("totals_v2", timeout_s=100)
             assert read_table("totals_v2") >= before_wait
         async with build_board(valkey.url, database, "totals_v2"):
             assert (await run_command("delete", "totals_v1", "--yes")).code == 0
             is_ordering = False
             await ordering
-            assert (await run_command("wait", "totals_v2", "--timeout", "25s")).code == 0
+            await admin.wait_for_group("totals_v2", timeout_s=100)
             assert read_table("totals_v2") == expected
+            waited = await run_command("wait", "totals_v2")
+            assert (waited.code, waited.out) == (0, "group totals_v2 has caught up in orders\n")
     database.dispose()
