@@ -3,8 +3,7 @@
 An order and its event are stored together. Each web process gets the event, and passes it to its own browsers.
 
 pip install fastapi uvicorn "sqlalchemy[asyncio]" aiosqlite
-python -m examples.live_orders 8000       # needs Redis at localhost:6379. Start another one on 8001, and open both
-redbroker run examples.live_orders:app    # sends the events of the outbox
+python -m examples.live_orders 8000  # needs Redis at localhost:6379. Start another one on 8001, and open both
 curl localhost:8000/orders --json '{"customer": "ann", "cents": 450}'
 """
 
@@ -94,7 +93,7 @@ def disconnect(browser: asyncio.Queue[Placed]) -> None:
 async def lifespan(web: FastAPI) -> AsyncGenerator[None]:
     async with engine.begin() as connection:
         await connection.run_sync(Base.metadata.create_all)  # in production: Alembic
-    async with app.sending(web):  # with app.lifespan instead, you need no `redbroker run`
+    async with app.lifespan(web):  # runs `push`, and sends the events of the outbox
         yield
     await engine.dispose()
 

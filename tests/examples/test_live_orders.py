@@ -25,38 +25,31 @@ WAIT_S = 60
 
 
 @contextmanager
-def run_process(url: str, folder: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
+def run_server(url: str, folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], httpx.Client]]:
+    port = free_port()
+    command = [sys.executable, "-m", "examples.live_orders", str(port)]
     environment = os.environ | {"REDBROKER_STORAGE_URL": url, "PYTHONPATH": str(ROOT)}
     with (folder / "log").open("a") as log:
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+
+    def is_listening() -> bool:
+        assert process.poll() is None, (folder / "log").read_text()
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
     try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-
-
-@contextmanager
-def run_server(url: str, folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], httpx.Client]]:
-    port = free_port()
-    with run_process(url, folder, sys.executable, "-m", "examples.live_orders", str(port)) as process:
-
-        def is_listening() -> bool:
-            assert process.poll() is None, (folder / "log").read_text()
-            with socket.socket() as probe:
-                return probe.connect_ex(("127.0.0.1", port)) == 0
-
         wait_until(is_listening, WAIT_S)
         with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=WAIT_S, trust_env=False) as client:
             yield process, client
+    finally:
+        process.kill()
+        process.wait()
 
 
 def test_an_order_reaches_the_browsers_of_both_processes(valkey: Server, tmp_path: Path) -> None:
     orders = [{"customer": "ann", "cents": cents} for cents in range(3)]
     with ExitStack() as stack:
         servers = [stack.enter_context(run_server(valkey.url, tmp_path)) for _ in range(2)]
-        relay_command = [sys.executable, "-m", "redbroker", "run", "examples.live_orders:app"]
-        stack.enter_context(run_process(valkey.url, tmp_path, *relay_command))
         [(_, first_client), _] = servers
         assert "EventSource" in first_client.get("/").text
         with first_client.stream("GET", "/events"):
