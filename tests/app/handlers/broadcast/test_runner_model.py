@@ -251,10 +251,39 @@ class World:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", seeds(quick=2, total=40))
 def test_each_process_gets_each_event_from_its_start_on(seed: int) -> None:
-    hooks = sys.get_asyncgen_hooks()
     world = World(seed)
+    simulate(world, world.run())
+
+
+def test_a_start_without_redis_gets_events_with_old_timestamps() -> None:
+    world = World(seed=0)
+
+    async def send_old(event: int) -> None:
+        app = RedBroker(URL)
+        prices = app.topic("prices", value=int, partitions=2)
+        async with app.sending():
+            await prices.send(event, partition=0, timestamp_ms=int(time.time() * 1000) - DAY_MS)
+
+    async def play() -> None:
+        await send_old(1)
+        await asyncio.sleep(600)
+        world.redis.save()
+        world._stop_redis()
+        pod = await world.start_pod()
+        async with world._cut_off(pod):
+            world._start_redis()
+            await send_old(2)
+        await world._wait(lambda: bool(pod.received))
+        await world._stop_oldest_pod()
+        assert pod.received == [(2, 0)]
+
+    simulate(world, play())
+
+
+def simulate(world: World, main: Coroutine[Any, Any, None]) -> None:
+    hooks = sys.get_asyncgen_hooks()
     try:
-        world.machine.run(world.main.create_task(world.run()))
+        world.machine.run(world.main.create_task(main))
     finally:
         asyncio._set_running_loop(None)
         sys.set_asyncgen_hooks(*hooks)
