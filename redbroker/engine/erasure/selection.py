@@ -68,7 +68,7 @@ def erase_from_batch(
 def split_off_filler(batch: bytes, last_offset: int) -> list[tuple[int, bytes]]:
     """Return a batch that ends with its last record, and a filler for any offsets after it; each with its last offset.
 
-    count_records.lua reads only headers. It could not see otherwise that a group at these offsets has read all records.
+    So the headers alone show that a group at these offsets has read all records, and its lag needs no decoding.
     """
     header = read_header(batch)
     payload = decompress(header.codec, memoryview(batch)[HEADER_BYTES : header.nbytes], RECORDS_BYTES_MAX)

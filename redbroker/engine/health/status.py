@@ -16,7 +16,7 @@ from redbroker.engine.health.unwritten import find_unwritten_retries
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_info
-from redbroker.wire.records import HEADER_BYTES, read_header
+from redbroker.wire.records import HEADER_BYTES, iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
@@ -146,7 +146,9 @@ class ClusterStatus:
                 if isinstance(reply, KafkaError):
                     counts[index] = None
                     continue
-                records, next_offset, header = reply
+                records, next_offset, header, cut_batches = reply
+                for base_offset, batch in cut_batches:
+                    records += _count_in_batch(batch, base_offset, offsets)
                 so_far = counts[index] or NOTHING_COUNTED
                 first_ms = _parse_first_timestamp(header) if so_far.first_ms is None else so_far.first_ms
                 counts[index] = RecordCount(so_far.records + records, first_ms)
@@ -228,6 +230,16 @@ def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None]) -> Par
         appended_bytes=written,
         is_confirmed=is_confirmed,
     )
+
+
+def _count_in_batch(batch: bytes, base_offset: int, offsets: CountedRange) -> int:
+    """Return how many records of a batch are in a range. If it cannot be decoded, all count."""
+    header = read_header(batch)
+    shift = base_offset - header.base_offset  # a stored batch has the offsets that its producer has sent
+    try:
+        return sum(offsets.start <= record.offset + shift < offsets.end for record in iter_records(batch))
+    except KafkaError:
+        return header.count
 
 
 def _parse_first_timestamp(header: bytes | None) -> int | None:

@@ -10,9 +10,12 @@
 -- mirror has copied the partition, the batches are read, because a mirror replaces the markers of Kafka's log. With
 -- `gaps`, they are also read in the compacted part of the log. They are always read where records may be erased.
 --
+-- If the range begins or ends inside a batch with erased records, only its records show which offsets are left. So it is
+-- not counted, and the caller gets it in `cut_batches`, as {base offset, batch}.
+--
 -- KEYS     log epochs state objects transactions aborted producers
 -- ARGV     offset:int limit:int gaps:int
--- RETURNS  records next_offset header
+-- RETURNS  records next_offset header cut_batches
 -- USES     producers
 
 local BATCHES_MAX = 500
@@ -29,7 +32,7 @@ if offset < tonumber(local_start or 0) then -- the first record can only be in t
   local object_name = redis.call('ZREVRANGEBYSCORE', objects, '(' .. offset_string, '-inf', 'LIMIT', 0, 1)[1]
     or redis.call('ZRANGEBYSCORE', objects, offset_string, '+inf', 'LIMIT', 0, 1)[1]
   if object_name then
-    return {limit - offset, limit, string.match(object_name, '^%d+%-%d+%-(%d+)')}
+    return {limit - offset, limit, string.match(object_name, '^%d+%-%d+%-(%d+)'), {}}
   end
 end
 local offset_string = string.format('%.0f', offset)
@@ -39,7 +42,7 @@ local from_id = epoch .. '-' .. offset_string
 local has_gaps = (gaps == 1 and cleaned and offset <= tonumber(cleaned)) or offset < tonumber(erased or 0)
 if not has_gaps and redis.call('EXISTS', transactions) == 0 and not was_mirrored(producers) then
   local entry = redis.call('XRANGE', log, from_id, '+', 'COUNT', 1)[1]
-  return {limit - offset, limit, entry and string.sub(entry[2][2], 1, HEADER_BYTES) or ''}
+  return {limit - offset, limit, entry and string.sub(entry[2][2], 1, HEADER_BYTES) or '', {}}
 end
 
 local aborted_by_producer = {} -- the first offset and the marker of each aborted transaction
@@ -69,6 +72,7 @@ local entries = redis.call('XRANGE', log, from_id, '+', 'COUNT', read_count)
 local next_offset = offset
 local records = 0
 local header = ''
+local cut_batches = {}
 for _, entry in ipairs(entries) do
   local batch = entry[2][2]
   local batch_end = tonumber(string.match(entry[1], '%-(%d+)$')) + 1
@@ -86,9 +90,14 @@ for _, entry in ipairs(entries) do
     if header == '' then header = string.sub(batch, 1, HEADER_BYTES) end
     local record_count = struct.unpack('>i4', batch, 58) -- a batch can have fewer records than offsets
     local offset_count = math.min(batch_end, limit) - math.max(base_offset, offset)
-    records = records + math.min(record_count, offset_count)
+    local has_erased = record_count <= last_offset_delta and base_offset < tonumber(erased or 0)
+    if has_erased and offset_count <= last_offset_delta then
+      table.insert(cut_batches, {base_offset, batch})
+    else
+      records = records + math.min(record_count, offset_count)
+    end
   end
   next_offset = math.min(batch_end, limit)
 end
 if #entries < read_count then next_offset = limit end
-return {records, next_offset, header}
+return {records, next_offset, header, cut_batches}

@@ -154,6 +154,18 @@ async def test_a_drawn_log_loses_exactly_the_records_of_the_key(engine: Engine, 
             assert lag is not None and lag.records == 0
 
 
+@pytest.mark.parametrize("codec", ["none", "zstd"])
+async def test_no_range_counts_an_erased_record(engine: Engine, codec: str) -> None:
+    topic = await create(engine)
+    keys = [ANN, BOB, ANN, ANN, BOB, ANN] * 2
+    await append(engine, topic, build(keys[:6], codec))
+    await append(engine, topic, build(keys[6:], codec))
+    await erase(engine, topic)
+    ranges = list(itertools.combinations(range(len(keys) + 1), 2))
+    counts = await engine.status.count_records([(topic, 0, start, end) for start, end in ranges])
+    assert [count and count.records for count in counts] == [keys[start:end].count(BOB) for start, end in ranges]
+
+
 @pytest.mark.parametrize("codec", CODECS)
 async def test_trimmed_records_leave_the_memory_of_redis(engine: Engine, valkey: Server, codec: str) -> None:
     topic = await create(engine)

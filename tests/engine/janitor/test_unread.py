@@ -195,7 +195,9 @@ async def test_compaction_and_a_requested_deletion_are_no_loss(engine: Engine) -
     assert await retain(engine) == {}
 
 
-@pytest.mark.parametrize(("keys", "expected"), [("baa", {}), ("bbaa", {"billing": 1})])
+@pytest.mark.parametrize(
+    ("keys", "expected"), [("baa", {}), ("bbaa", {"billing": 1}), ("baab", {"billing": 1}), ("babab", {"billing": 2})]
+)
 async def test_erased_records_are_no_loss(engine: Engine, keys: str, expected: dict[str, int]) -> None:
     topic = await engine.topics.create("orders", 1, HOUR)
     for batch_keys in (keys, "aa"):
