@@ -197,12 +197,13 @@ async def _count_events(
         counts.sendable += found_counts[skipped.id]
         counts.waiting += waiting_counts[skipped.id]
         missing_count = max(0, skipped.count - found_counts[skipped.id])
-        if skipped.start < log_start_offset or topic.compacted:
-            counts.deleted += missing_count
-        elif missing_count:
+        trimmed_count = max(0, log_start_offset - skipped.start)
+        deleted_count = missing_count if topic.compacted else min(missing_count, trimmed_count)
+        counts.deleted += deleted_count
+        if other_count := missing_count - deleted_count:
             plan.notes.append(
-                f"{topic.name}:{part.partition} has {missing_count:,} fewer events of the type {skipped.type!r} than"
-                " the group has counted. That is usual after a seek back, with which it has read them again."
+                f"{topic.name}:{part.partition} has {other_count:,} fewer events of the type {skipped.type!r} than the"
+                " group has counted. That is usual after an erasure, or after a seek back that has read them again."
             )
 
 

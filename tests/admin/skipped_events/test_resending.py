@@ -20,6 +20,7 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 from redbroker import Avro, Context, JsonSchema, Producer, RedBroker, Retry
+from redbroker.admin.erasure import erasing
 from redbroker.app.handlers.commit.done_notes import DoneNotes
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli import resend_skipped
@@ -302,14 +303,22 @@ def test_it_says_what_retention_has_deleted(teams: Teams) -> None:
     assert (shop.calls, result["still_skipped"]) == ([2, 3], 0)
 
 
-def test_an_erased_event_is_not_sent_again(teams: Teams) -> None:
-    shop = Shop(teams, "erased")
+@pytest.mark.parametrize("trimmed_count", [0, 1])
+def test_an_erased_event_is_not_sent_again_and_is_no_loss(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch, trimmed_count: int
+) -> None:
+    monkeypatch.setattr(erasing, "FOLLOW_S", 0)  # no handler runs
+    shop = Shop(teams, f"erased{trimmed_count}")
     shop.send("fee", "fee", "fee")
     shop.deploy(["added"])
-    teams.redis.out("topic erase erased --key erased-2 --yes")
+    teams.redis.out(f"topic erase {shop.topic} --key {shop.topic}-2 --yes")
+    if trimmed_count:
+        teams.redis.out(f"topic trim {shop.topic} --before {trimmed_count} --yes")
     with shop.run(["added", "fee"]):
-        result = shop.resend()
-    assert (shop.calls, result["still_skipped"]) == ([0, 1], 0)
+        result = teams.redis("group resend-skipped --yes --format json", shop.group)
+    assert "has 1 fewer events" in result.err
+    assert [row["deleted"] for row in result.json["types"]] == [trimmed_count]
+    assert (shop.calls, result.json["still_skipped"]) == ([0, 1][trimmed_count:], 0)
 
 
 def test_a_team_repairs_its_group_in_the_topic_of_another_team(teams: Teams) -> None:
