@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
-from redbroker import Admin, Context, RedBroker, Retry, TopicPartition
+from redbroker import Admin, Connection, Consumer, Context, Producer, RedBroker, Retry, TopicPartition
 from redbroker.app.handlers.order import backlog
+from redbroker.app.handlers.order.record_loader import RecordLoader
+from redbroker.base.troubles import Owner
 from tests.support.erasure import read_stored
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -174,3 +176,19 @@ async def test_a_stopped_group_passes_the_erased_records_of_its_note(
         await wait_for_commit(valkey.url, len(keys))
     assert later.calls == []
     assert list_warnings(caplog) == []
+
+
+async def test_a_record_that_is_trimmed_or_lost_is_not_taken_for_an_erased_one(valkey: Server) -> None:
+    async with Connection(valkey.url) as connection, Producer(connection) as producer, Admin(valkey.url) as admin:
+        await admin.create_topic("orders", 1)
+        for key in (b"trimmed", b"erased", b"kept"):
+            await producer.send("orders", b"value", key=key)
+        async with Consumer("orders", storage=connection, auto_offset_reset="earliest") as consumer:
+            trimmed, erased, kept = [await anext(consumer) for _ in range(3)]
+        await admin.erase_key("orders", b"erased")
+        await admin.delete_records({ORDERS: 1})
+        replaced = kept._replace(key=b"before a failover")
+        lost = kept._replace(offset=3)
+        loader = RecordLoader(connection, Owner("billing", "orders"))
+        loader.distrust({ORDERS: 4})
+        assert await loader.load([trimmed, erased, kept, replaced, lost]) == [trimmed, kept, replaced, lost]

@@ -29,6 +29,8 @@ class Chunk(NamedTuple):
     offsets: range
     records: dict[int, ConsumerRecord]
     log_start_offset: int
+    read_end: int
+    """The offset that the read has reached. After a failover, the log can end before `offsets`, or seem to."""
 
 
 class RecordLoader:
@@ -71,11 +73,14 @@ class RecordLoader:
         return record.offset < end_offset and not isinstance(record.value, BrokenBatchError)
 
     async def is_erased(self, record: ConsumerRecord) -> bool:
-        """Return whether a record was read before an erasure, and the log has a gap at its offset now."""
+        """Return whether a record was read before an erasure, and the log has a gap at its offset now.
+
+        A record that retention or a failover has taken from the log is not erased, so it is still handled.
+        """
         if not self.is_distrusted(record):
             return False
         chunk = await self._load_chunk(record)
-        return record.offset >= chunk.log_start_offset and _find(chunk, record) is None
+        return chunk.log_start_offset <= record.offset < chunk.read_end and record.offset not in chunk.records
 
     def keep_only(self, partitions: Iterable[TopicPartition]) -> None:
         """Free what was read of all other partitions."""
@@ -106,9 +111,13 @@ class RecordLoader:
             records = await consumer.getchunk()
             while not (records or consumer.at_end(partition)):
                 records = await consumer.getchunk()
-            end_offset = max(consumer.polled_to(partition), offset + 1)
-            records_by_offset = {record.offset: record for record in records}
-            return Chunk(range(offset, end_offset), records_by_offset, consumer._partitions[partition].log_start_offset)
+            read_end = consumer.polled_to(partition)
+            return Chunk(
+                offsets=range(offset, max(read_end, offset + 1)),
+                records={record.offset: record for record in records},
+                log_start_offset=consumer._partitions[partition].log_start_offset,
+                read_end=read_end,
+            )
 
     def _report_missing(self, record: ConsumerRecord) -> None:
         """Warn of a record that is gone, unless its topic is only compacted: there, a newer one has replaced it."""
