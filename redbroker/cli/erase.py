@@ -70,6 +70,8 @@ def erase(
         return
     erasure = run(dry_run=False)
     if not erasure.total:
+        print_note("If an earlier erasure of this key was interrupted, it is complete now.")
+        _print_remaining(erasure)
         raise UsageError(_describe_no_match(name))
     print_result(output, f"erased {_describe(erasure, name)}", {"topic": name, **dataclasses.asdict(erasure)})
     _print_remaining(erasure)

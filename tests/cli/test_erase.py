@@ -1,16 +1,21 @@
 """`redbroker topic erase`, with the password of Redis and with a Kafka login."""
 
+import asyncio
 import base64
 import json
 import logging
+import subprocess
 from collections.abc import Iterator
 from uuid import UUID
 
 import pytest
 
+from redbroker import Producer
 from redbroker.admin.erasure import erasing
-from tests.support.erasure import find_in_redis
-from tests.support.servers import wait_until
+from tests.support.clusters import Cluster
+from tests.support.command import REDBROKER, as_json, command
+from tests.support.erasure import Stored, find_in_redis, read_stored, without
+from tests.support.servers import Server, wait_until
 from tests.support.teams import Teams, running_teams
 
 pytestmark = pytest.mark.slow
@@ -102,3 +107,46 @@ def test_erased_dead_letters_are_not_resent(teams: Teams) -> None:
     assert teams.redis.out("consume parcels -k") == "k0\tv0\n"
     erasure = teams.redis.json("topic erase parcels --key k0 --yes")
     assert (erasure["records"], erasure["dead_letters"]) == (1, 1)
+
+
+async def fill(url: str, topic: str, *, partitions: int, count: int) -> None:
+    """Send records of which each third is Annabel's, also a delayed one, and a dead letter."""
+    headers = [("redbroker-attempt", b"3"), ("redbroker-origin", f"{topic}/0/0/1".encode())]
+    async with Producer(url, compression_type="zstd", batch_size=2_000) as producer:
+        keys = [b"bob" if number % 3 else b"annabel" for number in range(count)]
+        for partition in range(partitions):
+            await asyncio.gather(*(producer.send(topic, key * 9, key=key, partition=partition) for key in keys))
+        await producer.send(topic, b"later", key=b"annabel", delay="1h")
+        await producer.send(f"{topic}.dlq", b"failed", key=b"annabel", headers=headers)
+
+
+def without_annabel(stored: Stored) -> Stored:
+    return without(stored, lambda _, record: record.key == b"annabel")
+
+
+@pytest.mark.long
+def test_a_repetition_finishes_what_a_killed_command_has_left(valkey: Server) -> None:
+    command("topic", "create", "orders", "-p", "2", "--storage", valkey.url)
+    asyncio.run(fill(valkey.url, "orders", partitions=2, count=30_000))
+    before = read_stored(valkey)
+    words = ["topic", "erase", "orders", "--key", "annabel", "--yes", "--storage", valkey.url]
+    with subprocess.Popen([*REDBROKER, *words]) as process:
+        wait_until(lambda: valkey.command("EXISTS", "rb:{orders:1}:compacted"), timeout_s=120)
+        process.kill()
+    assert without_annabel(read_stored(valkey)) == without_annabel(before)
+    assert as_json(*words)["dead_letters"] == 1
+    assert find_in_redis(valkey, b"annabel") == []
+    assert read_stored(valkey) == without_annabel(before)
+    assert valkey.command("KEYS", "*:compacted") == []
+
+
+@pytest.mark.long
+def test_it_erases_on_all_nodes_of_a_cluster(cluster: Cluster) -> None:
+    command("topic", "create", "orders", "-p", "6", "--storage", cluster.url)
+    asyncio.run(fill(cluster.url, "orders", partitions=6, count=30))
+    masters = [node for node in cluster.nodes if node.info("role") == "master"]
+    before = [read_stored(master) for master in masters]
+    erasure = as_json("topic", "erase", "orders", "--key", "annabel", "--yes", "--storage", cluster.url)
+    assert (erasure["records"], erasure["dead_letters"], erasure["delayed_events"]) == (60, 1, 1)
+    assert [node.address for node in cluster.nodes if find_in_redis(node, b"annabel")] == []
+    assert [read_stored(master) for master in masters] == [without_annabel(stored) for stored in before]

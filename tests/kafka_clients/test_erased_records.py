@@ -2,9 +2,10 @@
 
 import asyncio
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
-from confluent_kafka import Consumer, ShareConsumer
+from confluent_kafka import AcknowledgeType, Consumer, ShareConsumer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
 import redbroker
@@ -17,6 +18,7 @@ from redbroker.engine.log.log import Append
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.kafka_clients.conftest import Cluster
+from tests.support.command import as_json
 from tests.support.log_transactions import LogWriter
 from tests.support.repetitions import in_long
 from tests.support.secure_clients import need_client
@@ -123,3 +125,35 @@ def test_a_share_group_finishes_all_offsets(cluster: Cluster, topic: str) -> Non
 
         wait_until(has_finished, timeout_s=60)
     assert sorted(values) == sorted([*COMMITTED, "f", "z"])
+
+
+@pytest.mark.long
+def test_the_dead_letters_of_a_share_group_are_erased(cluster: Cluster, topic: str) -> None:
+    def run(line: str) -> Any:
+        return as_json(*line.split(), "--storage", cluster.storage_url)
+
+    dlq = f"dlq.{topic}"
+    run(f"topic create {dlq} -p 1 -c errors.deadletterqueue.group.enable=true")
+    asyncio.run(fill_and_erase(cluster.storage_url, topic, last_keys=["z"]))
+    configs = {
+        "share.auto.offset.reset": "earliest",
+        "errors.deadletterqueue.topic.name": dlq,
+        "errors.deadletterqueue.copy.record.enable": "true",
+    }
+    changes = [ConfigEntry(*config, incremental_operation=AlterConfigOpType.SET) for config in configs.items()]
+    resource = ConfigResource(ResourceType.GROUP, topic, incremental_configs=changes)
+    admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
+    admin.incremental_alter_configs([resource])[resource].result(30)
+    options = {"bootstrap.servers": cluster.bootstrap, "group.id": topic, "share.acknowledgement.mode": "explicit"}
+    with ShareConsumer(options) as consumer:
+        consumer.subscribe([topic])
+
+        def has_rejected_all() -> bool:
+            for message in consumer.poll(0.5):
+                consumer.acknowledge(message, AcknowledgeType.REJECT)
+            return read_all(cluster.ports[0], dlq).count() == 7
+
+        wait_until(has_rejected_all, timeout_s=60)
+    erasure = run(f"topic erase {topic} --key b --yes")
+    assert (erasure["records"], erasure["dead_letters"]) == (1, 1)
+    assert read_all(cluster.ports[0], dlq).count() == 6

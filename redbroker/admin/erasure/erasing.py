@@ -11,16 +11,22 @@ import asyncio
 import secrets
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from redbroker.admin.erasure.places import Place, find_places, require_erasable
-from redbroker.admin.erasure.readers import FoundRecord, count_unhandled, load_readers, remove_old_reports
+from redbroker.admin.erasure.places import Place, find_places, list_declared, require_erasable
+from redbroker.admin.erasure.readers import (
+    FoundRecord,
+    count_unhandled,
+    find_first_offsets,
+    load_progress,
+    load_readers,
+    remove_old_reports,
+)
 from redbroker.admin.erasure.request import Erasure
 from redbroker.admin.erasure.unreached import describe_unreached
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition
 from redbroker.engine.erasure.delayed import count_delayed, erase_delayed
 from redbroker.engine.erasure.records import erase_records, find_offsets
 from redbroker.engine.log.dead_letter_states import store_letter_states
@@ -52,11 +58,13 @@ class Eraser:
         self._bucket = self._engine.extensions.create_bucket_eraser(self._engine)
         self._services: list[ServiceReport] = []
         self._counts = Counter[str]()
+        self._swept_ends: dict[tuple[int, Selection], tuple[int, int]] = {}  # of the topic: leader epoch and offset
 
     async def preview(self) -> Erasure:
         """Count what `erase` would remove now. This changes nothing."""
         places = await self._begin()
-        records = await self._find_records(places[0])
+        source = places[0]
+        records = await self._find_records(source, first_offsets=dict.fromkeys(range(source.topic.partitions), 0))
         self._counts["records"] = sum(map(len, records.values()))
         for place in places:
             with self._hiding_name(place.topic):
@@ -64,13 +72,14 @@ class Eraser:
                     self._counts["delayed_events"] += await count_delayed(self._engine, place.topic, index, selection)
                     if place.kind != "records":
                         self._counts[place.kind] += len(await self._find_offsets(place.topic, index, selection))
-        unhandled = await count_unhandled(self._engine, self._topic.name, records)
+        unhandled = count_unhandled(await load_progress(self._engine, self._topic.name), records)
         return await self._build_result(places, unhandled)
 
     async def erase(self) -> Erasure:
         """Erase the records and their copies, and write the audit line."""
         places = await self._begin()
-        unhandled = await count_unhandled(self._engine, self._topic.name, await self._find_records(places[0]))
+        progress = await load_progress(self._engine, self._topic.name)
+        unhandled = count_unhandled(progress, await self._find_records(places[0], find_first_offsets(progress)))
         async with self._cluster.caller.audit_block("erase key", topic=self._topic.name) as audit_fields:
             try:
                 await self._sweep_until_clean(places)
@@ -96,26 +105,28 @@ class Eraser:
         topic = await self._engine.topics.load_current(self._topic)
         if topic is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic {self._topic.name} was deleted.")
-        declared = {flow.dead_letter_topic for service in self._services for flow in service.rates}
-        return await find_places(self._engine, topic, self._keys, declared)
+        return await find_places(self._engine, topic, self._keys, list_declared(self._services))
 
-    async def _find_records(self, place: Place) -> dict[TopicPartition, list[FoundRecord]]:
-        records = defaultdict[TopicPartition, list[FoundRecord]](list)
+    async def _find_records(self, place: Place, first_offsets: Mapping[int, int]) -> dict[int, list[FoundRecord]]:
+        """Return the selected records of the partitions in `first_offsets`, from these offsets on."""
+        records = defaultdict[int, list[FoundRecord]](list)
         for index, selection in _iter_searches(place):
-            for offset in await self._find_offsets(place.topic, index, selection):
-                records[TopicPartition(place.topic.name, index)].append(FoundRecord(offset, selection.key))
+            if index in first_offsets:
+                offsets = await self._find_offsets(place.topic, index, selection, first_offsets[index])
+                records[index] += [FoundRecord(offset, selection.key) for offset in offsets]
         return records
 
-    async def _find_offsets(self, topic: Topic, index: int, selection: Selection) -> list[int]:
+    async def _find_offsets(self, topic: Topic, index: int, selection: Selection, first_offset: int = 0) -> list[int]:
         """Return the offsets of the selected records in Redis, and then in the bucket, to which they may move."""
-        offsets = set(await find_offsets(self._engine, topic, index, selection))
-        async for offset in self._bucket.find(self._engine.log.partitions.get(topic, index), selection):
-            offsets.add(offset)
+        offsets = set(await find_offsets(self._engine, topic, index, selection, first_offset))
+        partition = self._engine.log.partitions.get(topic, index)
+        state = await self._engine.log.partitions.load_state(partition)
+        if first_offset < state.local_start_offset:
+            offsets |= {offset async for offset in self._bucket.find(partition, selection) if offset >= first_offset}
         return sorted(offsets)
 
     async def _build_result(self, places: Sequence[Place], unhandled: dict[str, int]) -> Erasure:
         visible = {group: count for group, count in unhandled.items() if self._cluster.caller.sees_group(group)}
-        searched_topics = {place.topic.name for place in places}
         return Erasure(
             records=self._counts["records"],
             retries=self._counts["retries"],
@@ -123,7 +134,7 @@ class Eraser:
             delayed_events=self._counts["delayed_events"],
             unhandled=visible,
             hidden_groups=len(unhandled) - len(visible),
-            remaining=await describe_unreached(self._cluster, self._topic, self._services, searched_topics),
+            remaining=await describe_unreached(self._cluster, self._topic, self._services, places),
         )
 
     # --- erasing -----------------------------------------------------------------------------------------------------
@@ -158,8 +169,7 @@ class Eraser:
         topic = place.topic
         delayed_count, end_offset = await erase_delayed(self._engine, topic, index, selection)
         self._counts["delayed_events"] += delayed_count
-        is_checked_only = place.kind == "records" and not is_first  # a large log is not rewritten twice
-        if is_checked_only and not await find_offsets(self._engine, topic, index, selection):
+        if place.kind == "records" and not await self._may_have_more(topic, index, selection, end_offset):
             return
         if place.has_dead_letters and (offsets := await self._find_offsets(topic, index, selection)):
             await self._close_dead_letters(topic, [(index, offset) for offset in offsets if offset < end_offset])
@@ -168,6 +178,16 @@ class Eraser:
         if is_first or count:  # this reads all objects. What has arrived since the first sweep is also in Redis
             partition = self._engine.log.partitions.get(topic, index)
             self._counts[place.kind] += await self._bucket.erase(partition, selection, end_offset)
+
+    async def _may_have_more(self, topic: Topic, index: int, selection: Selection, end_offset: int) -> bool:
+        """Return whether a partition of the topic itself needs this sweep, which goes up to `end_offset`.
+
+        After the first sweep, only the new records are read: the log can be large. A failover can undo a sweep.
+        """
+        leader_epoch = self._engine.log.partitions.get(topic, index).leader_epoch
+        swept_epoch, swept_end = self._swept_ends.get((index, selection), (None, 0))
+        self._swept_ends[index, selection] = (leader_epoch, end_offset)
+        return swept_epoch != leader_epoch or bool(await find_offsets(self._engine, topic, index, selection, swept_end))
 
     async def _close_dead_letters(self, topic: Topic, positions: Collection[tuple[int, int]]) -> None:
         """Dismiss dead letters, so that their offsets do not count as open, and no resend takes them.

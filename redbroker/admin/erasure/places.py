@@ -11,12 +11,14 @@ from redbroker.base.types import split_into_chunks
 from redbroker.client.failure_headers import HEADER_PREFIX, SOURCE_HEADER
 from redbroker.engine.erasure.selection import Selection
 from redbroker.engine.groups.dead_letter_topics import has_jobs, load_newest_record, parse_failure
+from redbroker.engine.shares.dead_letters import ENABLE_CONFIG
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 
 if TYPE_CHECKING:
     from redbroker.admin.extensions import AdminExtensions
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.reports.service_reports import ServiceReport
 
 TOPICS_AT_ONCE = 50
 ORIGIN_HEADERS = (HEADER_PREFIX + "origin", SOURCE_HEADER, KAFKA_PREFIX + "topic")
@@ -54,6 +56,11 @@ async def require_erasable(engine: Engine, extensions: AdminExtensions, topic: T
     raise KafkaError(ErrorCode.POLICY_VIOLATION, reason)
 
 
+def list_declared(services: Iterable[ServiceReport]) -> set[str]:
+    """Return the dead-letter topics that services have reported."""
+    return {flow.dead_letter_topic for service in services for flow in service.rates}
+
+
 async def find_places(engine: Engine, source: Topic, keys: Collection[bytes], declared: Container[str]) -> list[Place]:
     """Return the topic, the retry topics and the dead-letter topics, in the order in which a record moves.
 
@@ -72,8 +79,9 @@ async def find_places(engine: Engine, source: Topic, keys: Collection[bytes], de
     retry_topics = [topic for topic in others if RETRY_TOPIC.fullmatch(topic.name)]
     places += [Place(topic, "retries", copies, topic.name in with_dead_letters) for topic in retry_topics]
     for topic in others:
-        is_named_so = topic.name in declared or USUAL_DEAD_LETTER_TOPIC.search(topic.name)
-        if topic not in retry_topics and (is_named_so or topic.name in with_dead_letters):
+        is_declared = topic.name in declared or topic.configs.get(ENABLE_CONFIG) == "true"  # for share groups
+        is_suggested = USUAL_DEAD_LETTER_TOPIC.search(topic.name) or topic.name in with_dead_letters
+        if (is_declared or is_suggested) and not RETRY_TOPIC.fullmatch(topic.name):
             places.append(Place(topic, "dead_letters", copies, has_dead_letters=True))
     return places
 

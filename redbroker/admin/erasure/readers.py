@@ -5,7 +5,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import value_or_raise
-from redbroker.base.types import TopicPartition
 from redbroker.engine.reports.key_requests import ANSWERS_SUFFIX
 from redbroker.engine.reports.outage_reports import REFRESH_S
 from redbroker.engine.reports.service_reports import remove_reasons
@@ -13,6 +12,7 @@ from redbroker.engine.reports.service_reports import remove_reasons
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag_types import GroupLag
+    from redbroker.engine.rules.group_position import GroupPosition
 
 RENEWED_MS = 1_000 * REFRESH_S + 500
 """A running member has stored its reports again within this time."""
@@ -23,6 +23,15 @@ class FoundRecord(NamedTuple):
 
     offset: int
     key: bytes
+
+
+class Progress(NamedTuple):
+    """How far a group has come in a partition. It needs no record before `first_offset`."""
+
+    group: str
+    partition: int
+    first_offset: int
+    position: GroupPosition
 
 
 async def load_readers(engine: Engine, topics: Collection[str]) -> dict[str, GroupLag]:
@@ -36,21 +45,38 @@ async def load_readers(engine: Engine, topics: Collection[str]) -> dict[str, Gro
     return readers
 
 
-async def count_unhandled(
-    engine: Engine, topic: str, records: Mapping[TopicPartition, Sequence[FoundRecord]]
-) -> dict[str, int]:
+async def load_progress(engine: Engine, topic: str) -> list[Progress]:
+    """Return how far each group has come in each partition of a topic, unless it has left the topic."""
+    all_progress = []
+    for name, group_lag in (await load_readers(engine, {topic})).items():
+        for partition, result in group_lag.partitions.items():
+            if partition.topic != topic:
+                continue
+            lag = value_or_raise(result)
+            if lag.not_due not in ("left", "renamed"):
+                position = await engine.positions.load(name, partition, lag.committed)
+                first_offset = max(lag.first_offset, lag.wanted_from)
+                all_progress.append(Progress(name, partition.partition, first_offset, position))
+    return all_progress
+
+
+def find_first_offsets(all_progress: Iterable[Progress]) -> dict[int, int]:
+    """Return, for each partition that a group reads, the first offset that one of them may not have handled."""
+    first_offsets: dict[int, int] = {}
+    for progress in all_progress:
+        earlier_offset = first_offsets.get(progress.partition, progress.first_offset)
+        first_offsets[progress.partition] = min(earlier_offset, progress.first_offset)
+    return first_offsets
+
+
+def count_unhandled(all_progress: Iterable[Progress], records: Mapping[int, Sequence[FoundRecord]]) -> dict[str, int]:
     """Return how many of these records each group has not handled. A share group may have finished some of them."""
     counts = Counter[str]()
-    for name, group_lag in (await load_readers(engine, {topic})).items():
-        for partition in group_lag.partitions.keys() & records.keys():
-            lag = value_or_raise(group_lag.partitions[partition])
-            if lag.not_due in ("left", "renamed"):
-                continue
-            position = await engine.positions.load(name, partition, lag.committed)
-            first_offset = max(lag.first_offset, lag.wanted_from)
-            later_records = [record for record in records[partition] if record.offset >= first_offset]
-            counts[name] += sum(not position.is_done(*record) for record in later_records)
-    return dict(+counts)
+    for progress in all_progress:
+        for record in records.get(progress.partition, ()):
+            if record.offset >= progress.first_offset and not progress.position.is_done(*record):
+                counts[progress.group] += 1
+    return dict(counts)
 
 
 async def remove_old_reports(engine: Engine, topics: Collection[str], groups: Iterable[str]) -> None:

@@ -1,9 +1,11 @@
 """Names the copies of records that an erasure cannot reach."""
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.admin.erasure.places import Place, list_declared
 from redbroker.admin.reports.topics import load_reading_applications
+from redbroker.base.retry_topics import RETRY_TOPIC
 from redbroker.engine.keys import MetaKeys
 
 if TYPE_CHECKING:
@@ -18,7 +20,7 @@ ALWAYS = (
 
 
 async def describe_unreached(
-    cluster: OverRedis, topic: Topic, services: Sequence[ServiceReport], searched_topics: Container[str]
+    cluster: OverRedis, topic: Topic, services: Sequence[ServiceReport], places: Sequence[Place]
 ) -> list[str]:
     """Return a sentence for each kind of copy. It names only the topics and applications that the caller may see."""
     engine = cluster.engine
@@ -30,9 +32,10 @@ async def describe_unreached(
             f"The state, internal topics and results of stream applications: {names}. `redbroker streams reset` builds"
             " the state anew."
         )
-    if written_topics := _list_written_topics(topic.name, services, searched_topics):
+    if written_topics := _list_written_topics(topic.name, services):
         names = _join_visible(written_topics, cluster.caller.sees_topic)
         sentences.append(f"The topics to which the readers of {topic.name} send: {names}. Erase the key there, too.")
+    sentences.append(_describe_unsearched(places, cluster.caller.sees_topic))
     witnessed = MetaKeys(engine.settings.key_prefix).witnessed
     if await engine.storage.call(witnessed, "ZSCORE", witnessed, topic.hex) is not None:
         sentences.append(
@@ -46,13 +49,20 @@ async def describe_unreached(
     return [*sentences, *ALWAYS]
 
 
-def _list_written_topics(topic: str, services: Sequence[ServiceReport], searched_topics: Container[str]) -> set[str]:
-    """Return the other topics to which the services send that read a topic."""
+def _describe_unsearched(places: Sequence[Place], is_visible: Callable[[str], bool]) -> str:
+    """Say where dead letters were searched. A topic of them can have any name, so the list may lack one."""
+    names = {place.topic.name for place in places if place.kind == "dead_letters"}
+    searched = _join_visible(names, is_visible) or "none"
+    return f"Dead letters in a topic that was not recognised as theirs. Erase the key there, too. Searched: {searched}."
+
+
+def _list_written_topics(topic: str, services: Sequence[ServiceReport]) -> set[str]:
+    """Return the other topics to which the services send that read a topic, except for retries and dead letters."""
     names = set()
     for service in services:
         if any(flow.group and flow.topic == topic for flow in service.rates):
             names |= {flow.topic for flow in service.rates if not flow.group}
-    return {name for name in names if name not in searched_topics}
+    return {name for name in names - {topic} - list_declared(services) if not RETRY_TOPIC.fullmatch(name)}
 
 
 def _join_visible(names: Collection[str], is_visible: Callable[[str], bool]) -> str:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 FIRST_ID = "-"
-"""Reads begin here, because entries before the log start offset are removed in steps."""
+"""A rewrite begins here, because entries before the log start offset are removed in steps."""
 LEASE_POLL_S = 0.1
 LEASE_WAITS = 12
 """An erasure waits for so many times `janitor_lease_ms` while another process rewrites the log."""
@@ -49,21 +49,26 @@ MEMORY_FACTOR = 1.3
 """A stream needs up to so many bytes of memory for each byte of its batches."""
 
 
-async def find_offsets(engine: Engine, topic: Topic, index: int, selection: Selection) -> list[int]:
-    """Return the offsets of the selected records in Redis, in their order. Raises KafkaError."""
+async def find_offsets(
+    engine: Engine, topic: Topic, index: int, selection: Selection, first_offset: int = 0
+) -> list[int]:
+    """Return the offsets of the selected records in Redis, from `first_offset` on. Raises KafkaError."""
     partitions = engine.log.partitions
     partition = partitions.get(topic, index)
     state = await partitions.load_state(partition)
+    first_offset = max(first_offset, state.local_start_offset)
+    if first_offset >= state.log_end_offset:
+        return []
+    await partitions.load_epochs(partition, first_offset)
+    start_id = partition.format_start_id(first_offset)
     pacer = Pacer(engine.settings.compaction_cpu_share)
     offsets: list[int] = []
-    entries = read_entries(engine.storage, partitions, partition, engine.settings, start_id=FIRST_ID)
+    entries = read_entries(engine.storage, partitions, partition, engine.settings, start_id=start_id)
     async for _, last_offset, batch in entries:
         if last_offset >= state.log_end_offset:
             break
-        if last_offset < state.local_start_offset:
-            continue
         if erased := await _erase_from_entry(partition, last_offset, batch, selection, state.log_end_offset):
-            offsets += [offset for offset in erased.offsets if offset >= state.local_start_offset]
+            offsets += [offset for offset in erased.offsets if offset >= first_offset]
         await pacer.pause()
     return offsets
 

@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 
-from redbroker import Admin, Connection, Context, Producer, RedBroker, Retry
+from redbroker import Admin, Connection, Context, Producer, RedBroker, Retry, TopicPartition
 from redbroker.admin.dead_letters.letters import find_dead_letter_topics
 from redbroker.admin.erasure import erasing
 from redbroker.admin.over_redis import OverRedis
@@ -20,6 +20,7 @@ from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import erase_key
 from redbroker.client.remote.channel import Channel
+from redbroker.engine.erasure.selection import erase_from_batch
 from redbroker.engine.log.offset_ranges import take_resend_lease
 from redbroker.engine.metadata.topic import Topic
 from redbroker.settings.config import Settings
@@ -366,3 +367,35 @@ async def test_it_names_copies_and_refuses_what_it_cannot_erase(valkey: Server) 
 
 
 async def _do_nothing(job: str) -> None: ...
+
+
+@pytest.mark.virtual_time
+async def test_it_lists_the_topics_in_which_it_has_searched_for_dead_letters(valkey: Server) -> None:
+    async with Admin(valkey.url) as admin:
+        await admin.create_topic("of-pool", 1, configs={"errors.deadletterqueue.group.enable": "true"})
+        await send(valkey.url, "orders", KEY)
+        for topic in ("of-pool", "mixed"):
+            await send(valkey.url, topic, KEY, build_failure("orders"))
+            await send(valkey.url, topic, b"bob")
+        erasure = await admin.erase_key("orders", KEY)
+        assert erasure.dead_letters == 1
+        assert any(sentence.endswith("Searched: of-pool.") for sentence in erasure.remaining)
+        assert (await admin.erase_key("mixed", KEY)).records == 1
+    assert list_keys(valkey, "of-pool") == list_keys(valkey, "mixed") == [b"bob"]
+
+
+@pytest.mark.virtual_time
+async def test_handled_records_are_read_twice(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    base_offsets = []
+
+    def note(batch: bytes, base_offset: int, *arguments: Any) -> Any:
+        base_offsets.append(base_offset)
+        return erase_from_batch(batch, base_offset, *arguments)
+
+    monkeypatch.setattr("redbroker.engine.erasure.records.erase_from_batch", note)
+    async with Admin(valkey.url) as admin:
+        await admin.create_topic("orders", 1)
+        await send(valkey.url, "orders", KEY, count=3)
+        await admin.seek("billing", {TopicPartition("orders", 0): 2})
+        assert (await admin.erase_key("orders", KEY)).unhandled == {"billing": 1}
+    assert sorted(base_offsets) == [0, 0, 1, 1, 2, 2, 2]
