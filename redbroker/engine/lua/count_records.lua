@@ -10,8 +10,8 @@
 -- mirror has copied the partition, the batches are read, because a mirror replaces the markers of Kafka's log. With
 -- `gaps`, they are also read in the compacted part of the log. They are always read where records may be erased.
 --
--- If the range begins or ends inside a batch with erased records, only its records show which offsets are left. So it is
--- not counted, and the caller gets it in `cut_batches`, as {base offset, batch}.
+-- If the range begins or ends inside a batch with erased records, only its records show which offsets are left. So it
+-- is not counted, and the caller gets it in `cut_batches`, as {base offset, batch}.
 --
 -- KEYS     log epochs state objects transactions aborted producers
 -- ARGV     offset:int limit:int gaps:int

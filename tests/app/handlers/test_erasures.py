@@ -186,7 +186,7 @@ async def test_a_record_that_is_trimmed_or_lost_is_not_taken_for_an_erased_one(v
         async with Consumer("orders", storage=connection, auto_offset_reset="earliest") as consumer:
             trimmed, erased, kept = [await anext(consumer) for _ in range(3)]
         await admin.erase_key("orders", b"erased")
-        await admin.delete_records({ORDERS: 1})
+        await admin.trim({ORDERS: 1})
         replaced = kept._replace(key=b"before a failover")
         lost = kept._replace(offset=3)
         loader = RecordLoader(connection, Owner("billing", "orders"))
