@@ -229,7 +229,7 @@ class OverRedis(Cluster):
     async def erase_key(self, topic: Topic, keys: Collection[bytes], *, dry_run: bool) -> Erasure:
         from redbroker.admin.erasure.erasing import Eraser  # few processes ever need it
 
-        eraser = Eraser(self, topic, keys)
+        eraser = Eraser(self.engine, self.extensions, self.caller, topic, keys)
         return await (eraser.preview() if dry_run else eraser.erase())
 
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:

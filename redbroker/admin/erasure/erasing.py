@@ -34,7 +34,9 @@ from redbroker.engine.log.offset_ranges import LEASE_MS, take_resend_lease
 from redbroker.engine.reports.service_reports import load_reports
 
 if TYPE_CHECKING:
-    from redbroker.admin.over_redis import OverRedis
+    from redbroker.admin.caller import Caller
+    from redbroker.admin.extensions import AdminExtensions
+    from redbroker.engine import Engine
     from redbroker.engine.erasure.selection import Selection
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.reports.service_reports import ServiceReport
@@ -50,12 +52,15 @@ COUNTS = ("records", "retries", "dead_letters", "delayed_events")
 class Eraser:
     """One erasure, or its preview. No log line, audit line or error has the key. Calls raise KafkaError."""
 
-    def __init__(self, cluster: OverRedis, topic: Topic, keys: Collection[bytes]) -> None:
-        self._cluster = cluster
-        self._engine = cluster.engine
+    def __init__(
+        self, engine: Engine, extensions: AdminExtensions, caller: Caller, topic: Topic, keys: Collection[bytes]
+    ) -> None:
+        self._engine = engine
+        self._extensions = extensions
+        self._caller = caller
         self._topic = topic
         self._keys = keys
-        self._bucket = self._engine.extensions.create_bucket_eraser(self._engine)
+        self._bucket = engine.extensions.create_bucket_eraser(engine)
         self._services: list[ServiceReport] = []
         self._counts = Counter[str]()
         self._swept_ends: dict[tuple[int, Selection], tuple[int, int]] = {}  # of the topic: leader epoch and offset
@@ -80,7 +85,7 @@ class Eraser:
         places = await self._begin()
         progress = await load_progress(self._engine, self._topic.name)
         unhandled = count_unhandled(progress, await self._find_records(places[0], find_first_offsets(progress)))
-        async with self._cluster.caller.audit_block("erase key", topic=self._topic.name) as audit_fields:
+        async with self._caller.audit_block("erase key", topic=self._topic.name) as audit_fields:
             try:
                 await self._sweep_until_clean(places)
             finally:
@@ -91,7 +96,7 @@ class Eraser:
 
     async def _begin(self) -> list[Place]:
         """Return the places to search. Raises if one of them cannot be erased, before anything has changed."""
-        await require_erasable(self._engine, self._cluster.extensions, self._topic)
+        await require_erasable(self._engine, self._extensions, self._topic)
         self._services = [seen.report for seen in await load_reports(self._engine.activity, "services")]
         places = await self._find_places()
         for place in places:
@@ -126,7 +131,7 @@ class Eraser:
         return sorted(offsets)
 
     async def _build_result(self, places: Sequence[Place], unhandled: dict[str, int]) -> Erasure:
-        visible = {group: count for group, count in unhandled.items() if self._cluster.caller.sees_group(group)}
+        visible = {group: count for group, count in unhandled.items() if self._caller.sees_group(group)}
         return Erasure(
             records=self._counts["records"],
             retries=self._counts["retries"],
@@ -134,7 +139,7 @@ class Eraser:
             delayed_events=self._counts["delayed_events"],
             unhandled=visible,
             hidden_groups=len(unhandled) - len(visible),
-            remaining=await describe_unreached(self._cluster, self._topic, self._services, places),
+            remaining=await describe_unreached(self._engine, self._extensions, self._caller, self._services, places),
         )
 
     # --- erasing -----------------------------------------------------------------------------------------------------
@@ -225,7 +230,7 @@ class Eraser:
         try:
             yield
         except KafkaError as error:
-            if self._cluster.caller.sees_topic(topic.name):
+            if self._caller.sees_topic(topic.name):
                 raise
             raise KafkaError(error.code, error.message.replace(topic.name, "(a hidden topic)")) from None
 

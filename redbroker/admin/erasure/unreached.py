@@ -9,8 +9,9 @@ from redbroker.base.retry_topics import RETRY_TOPIC
 from redbroker.engine.keys import MetaKeys
 
 if TYPE_CHECKING:
-    from redbroker.admin.over_redis import OverRedis
-    from redbroker.engine.metadata.topic import Topic
+    from redbroker.admin.caller import Caller
+    from redbroker.admin.extensions import AdminExtensions
+    from redbroker.engine import Engine
     from redbroker.engine.reports.service_reports import ServiceReport
 
 ALWAYS = (
@@ -20,22 +21,26 @@ ALWAYS = (
 
 
 async def describe_unreached(
-    cluster: OverRedis, topic: Topic, services: Sequence[ServiceReport], places: Sequence[Place]
+    engine: Engine,
+    extensions: AdminExtensions,
+    caller: Caller,
+    services: Sequence[ServiceReport],
+    places: Sequence[Place],
 ) -> list[str]:
     """Return a sentence for each kind of copy. It names only the topics and applications that the caller may see."""
-    engine = cluster.engine
+    topic = places[0].topic
     sentences = []
-    applications = await load_reading_applications(engine, cluster.extensions, topic.name)
+    applications = await load_reading_applications(engine, extensions, topic.name)
     if applications:
-        names = _join_visible({application.name for application in applications}, cluster.caller.sees_group)
+        names = _join_visible({application.name for application in applications}, caller.sees_group)
         sentences.append(
             f"The state, internal topics and results of stream applications: {names}. `redbroker streams reset` builds"
             " the state anew."
         )
     if written_topics := _list_written_topics(topic.name, services):
-        names = _join_visible(written_topics, cluster.caller.sees_topic)
+        names = _join_visible(written_topics, caller.sees_topic)
         sentences.append(f"The topics to which the readers of {topic.name} send: {names}. Erase the key there, too.")
-    sentences.append(_describe_unsearched(places, cluster.caller.sees_topic))
+    sentences.append(_describe_unsearched(places, caller.sees_topic))
     witnessed = MetaKeys(engine.settings.key_prefix).witnessed
     if await engine.storage.call(witnessed, "ZSCORE", witnessed, topic.hex) is not None:
         sentences.append(
