@@ -91,7 +91,8 @@ class BroadcastRunner(Runner):
             function = subscription.functions[Any]
             self._handlers[subscription] = self._chain.create_handler(function, subscription.timeout_s, Context)
         self._schema_waits = SchemaWaits()
-        self._handling: asyncio.Task[None] | None = None  # calls the handlers with the current record
+        self._record: ConsumerRecord | None = None  # the last one that was polled
+        self._handling: asyncio.Task[None] | None = None  # calls the handlers with that record
         self._call_began_s: dict[Subscription, float] = {}  # of the call that runs, if one does
 
     # --- running -------------------------------------------------------------------------------------------------
@@ -112,6 +113,7 @@ class BroadcastRunner(Runner):
         """Handle each record until cancelled. Raises the error of a read that no retry can solve."""
         CURRENT_WAITS.set(self._schema_waits)
         async for record in self._consumer:
+            self._record = record
             # A task of its own outlasts a stop of this one, and keeps a handler's context variables from later records.
             self._handling = asyncio.create_task(self._handle(record))
             await await_shielded(self._handling)
@@ -123,10 +125,18 @@ class BroadcastRunner(Runner):
             await asyncio.wait([self._handling], timeout=max(subscription.drain_s for subscription in self._handlers))
             await cancel_and_wait(self._handling)
         self._chain.close()
+        self._note_positions()
+
+    def _note_positions(self) -> None:
+        """Note where the next runner begins: after the polled records, or at one whose handlers were cancelled."""
+        cancelled = self._record if self._handling is not None and self._handling.cancelled() else None
         for partition, state in self._consumer._partitions.items():
-            if state.topic is not None and state.has_position:
-                offset = self._consumer.polled_to(partition)
-                self._positions[state.topic.id, partition.partition] = Position(offset, state.record_epoch)
+            if state.topic is None or not state.has_position:
+                continue
+            offset = self._consumer.polled_to(partition)
+            if cancelled is not None and cancelled.partition == partition.partition:
+                offset = min(offset, cancelled.offset)
+            self._positions[state.topic.id, partition.partition] = Position(offset, state.record_epoch)
 
     async def _handle(self, record: ConsumerRecord) -> None:
         """Call each handler with a record, in the order of their declaration."""

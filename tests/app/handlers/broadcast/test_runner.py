@@ -230,6 +230,28 @@ async def test_a_runner_that_has_failed_continues_at_its_position(valkey: Server
 
 
 @pytest.mark.virtual_time
+async def test_a_call_that_the_failure_of_its_runner_has_cancelled_is_repeated(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    prices = app.topic("prices", value=int, partitions=1)
+    begun = []
+
+    @prices.subscribe(broadcast=True, drain_s=1)
+    async def note(value: int) -> None:
+        begun.append(value)
+        if begun == [1, 2]:
+            await asyncio.Event().wait()
+
+    async with app.sending():
+        for value in (1, 2, 3):
+            await prices.send(value)
+        await until(lambda: begun == [1, 2])
+        [runner] = instance_of(app).runners
+        runner._supervisor.fail(KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED))
+        await until(lambda: 3 in begun)
+    assert begun == [1, 2, 2, 3]
+
+
+@pytest.mark.virtual_time
 async def test_a_stop_lets_the_running_handler_finish(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     prices = app.topic("prices", value=int, partitions=1)
