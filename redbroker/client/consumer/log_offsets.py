@@ -20,7 +20,7 @@ async def load_bounds(engine: ClientEngine, partitions: Iterable[TopicPartition]
         topic = await _require_topic(engine, partition)
         queries.append((topic, partition.partition))
     results = await engine.log.bounds(queries)
-    return {partition: unwrap(result) for partition, result in zip(partitions, results, strict=True)}
+    return {partition: _unwrap(result) for partition, result in zip(partitions, results, strict=True)}
 
 
 async def find_offsets_for_times(
@@ -37,7 +37,7 @@ async def find_offsets_for_times(
         if result is None:
             offsets[partition] = None
         else:
-            offset, _timestamp, _leader_epoch = unwrap(result)
+            offset, _timestamp, _leader_epoch = _unwrap(result)
             offsets[partition] = offset
     return offsets
 
@@ -51,7 +51,7 @@ async def load_epoch_end_offset(engine: ClientEngine, partition: TopicPartition,
         return None
     topic = await _require_topic(engine, partition)
     [result] = await engine.log.epoch_end([(topic, partition.partition, leader_epoch)])
-    end_offset = unwrap(result).end_offset
+    end_offset = _unwrap(result).end_offset
     return end_offset if end_offset >= 0 else None
 
 
@@ -63,7 +63,7 @@ async def _require_topic(engine: ClientEngine, partition: TopicPartition) -> Top
     return topic
 
 
-def unwrap[T](result: T | KafkaError) -> T:
+def _unwrap[T](result: T | KafkaError) -> T:
     """Return the result, or raise it if it is an error."""
     if isinstance(result, KafkaError):
         raise result

@@ -6,6 +6,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.base.troubles import Owner, Trouble
+from redbroker.base.types import BROADCAST
 from redbroker.broker.api import store_service_report
 from redbroker.engine.reports import activity
 from redbroker.engine.reports.service_reports import REPORT_BYTES_MAX, Flow, ServiceReport, encode_report, load_reports
@@ -31,8 +32,9 @@ async def test_what_a_client_may_not_use_is_left_out_without_a_denial(
 ) -> None:
     shop = await Team.of(worker, "shop")
     await Team.of(worker, "bank")
-    own = [Flow("shop.orders"), Flow("shop.orders", "shop.billing", "shop.dlq")]
+    own = [Flow("shop.orders"), Flow("shop.orders", "shop.billing", "shop.dlq"), Flow("shop.orders", BROADCAST)]
     foreign = [Flow("bank.jobs"), Flow("bank.jobs", "shop.billing"), Flow("shop.orders", "bank.jobs")]
+    foreign.append(Flow("bank.jobs", BROADCAST))
     with caplog.at_level(logging.INFO):
         assert await store(shop, *own, *foreign, Flow("shop.jobs", "shop.jobs", "bank.dlq")) is ErrorCode.NONE
         shop.worker.broker.audit.flush()

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.client.consumer.log_offsets import unwrap
+from redbroker.base.errors import value_or_raise
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -32,7 +32,7 @@ async def load_ends(engine: ClientEngine, topic: Topic) -> Positions:
     results = await engine.log.bounds([(topic, index) for index in range(topic.partitions)])
     positions: Positions = {}
     for index, result in enumerate(results):
-        bounds = unwrap(result)
+        bounds = value_or_raise(result)
         positions[topic.id, index] = Position(bounds.last_stable_offset, bounds.leader_epoch)
     return positions
 
@@ -55,10 +55,10 @@ async def move_back(engine: ClientEngine, topic: Topic, ends: Positions, time_ms
     for index in indexes:
         end = ends[topic.id, index]
         offsets = [end.offset]
-        if first_record := unwrap(first_records[index]):
+        if first_record := value_or_raise(first_records[index]):
             offset, _timestamp, _leader_epoch = first_record
             offsets.append(offset)
-        epoch_end_offset = unwrap(epoch_ends[index]).end_offset
+        epoch_end_offset = value_or_raise(epoch_ends[index]).end_offset
         if epoch_end_offset >= 0:  # otherwise no epoch has begun since, or it is Apache Kafka, which counts them
             offsets.append(epoch_end_offset)
         positions[topic.id, index] = Position(min(offsets), end.leader_epoch)
