@@ -85,7 +85,8 @@ async def describe_seek(cluster: Cluster, position: Position, offsets: Mapping[T
             if offset is not None and _reaches_into(gap, position, offset):
                 missed_gaps.append(gap)
         if missed_gaps:
-            warnings.append(f"{describe_gaps(topic_name, missed_gaps)}. The group gets only those that are left.")
+            loss = describe_gaps(topic_name, missed_gaps)
+            warnings.append(f"{loss}. The group gets only those that are left, even if it has whole_history=True.")
     return warnings
 
 

@@ -353,8 +353,9 @@ class TypedTopic[K = bytes, V = bytes]:
 
         group            the consumer group. Its processes share the partitions; each group gets every record
         broadcast        True, in place of a group: each process gets every record from its start on, also under
-                         `app.sending`. A record that fails is logged and skipped. What the handler sends is sent by
-                         each process. Its only options are `timeout_s`, `drain_s` and `stuck_after_s`
+                         `app.sending`; with Django or Flask, call `app.blocking.start()`. A record that fails is logged
+                         and skipped. What the handler sends is sent by each process. Its only options are `timeout_s`,
+                         `drain_s` and `stuck_after_s`
         formerly         the last name of the group, after you have changed `group`. It takes over the offsets, retries,
                          dead letters and inbox rows of that name, as soon as no process reads this topic under it.
                          Without it, a renamed group does not start. False: the group is meant as a new one, as for a
