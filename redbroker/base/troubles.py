@@ -79,8 +79,9 @@ class TroubleKey(NamedTuple):
 class Trouble(NamedTuple):
     """A trouble as a process reports it.
 
-    function   the user's function whose work it is, if it is only one
-    ends_in_s  when it ends by itself, or 0. Until then it also outlasts its process
+    function      the user's function whose work it is, if it is only one
+    ends_in_s     when it ends by itself, or 0. Until then it also outlasts its process
+    reason_age_s  how long ago its reason was noted. None if a process of 0.12.0 has reported it
     """
 
     owner: Owner
@@ -92,6 +93,7 @@ class Trouble(NamedTuple):
     amount: int
     function: str = ""
     ends_in_s: float = 0.0
+    reason_age_s: float | None = None
 
 
 class Log(Protocol):
@@ -133,6 +135,7 @@ class _Entry:
     since_s: float
     state: State
     reason: str = ""
+    noted_s: float = 0.0
     remedy: str = ""
     function: str = ""
     count: int = 0
@@ -186,6 +189,7 @@ class Troubles:
         entry.since_s = min(entry.since_s, now_s - waited_s)
         entry.state = state
         entry.reason = reason
+        entry.noted_s = now_s
         entry.remedy = remedy
         entry.function = function
         entry.count = entry.count + 1 if count is None else count
@@ -255,6 +259,7 @@ class Troubles:
                 amount=entry.count,
                 function=entry.function,
                 ends_in_s=ends_in_s,
+                reason_age_s=round(now_s - entry.noted_s, 3),
             )
         return list(rows.values())
 

@@ -347,11 +347,17 @@ class Engine:
 
         return await store_declarations(self.activity, manifest, sent_topics, shapes)
 
-    async def store_service_report(self, report_id: str, report: ServiceReport) -> None:
-        """Store what this process writes and reads, for the map of services. Raises KafkaError."""
-        from redbroker.engine.reports.service_reports import store_report
+    async def store_service_report(self, report_id: str, report: ServiceReport, owner: str = "") -> None:
+        """Store what a process writes and reads, without the error messages from before an erasure.
 
-        await store_report(self.activity, report_id, report)
+        `owner` is the user of the Kafka port, if it came that way. Raises KafkaError.
+        """
+        from redbroker.engine.reports.service_reports import hide_erased_reasons, store_report
+
+        topics = {topic for trouble in report.troubles for topic in report.find_topics(trouble.owner)}
+        if erased_ms := await self.topics.load_erased_ms(topics):
+            report = hide_erased_reasons(report, await self.activity.cluster_now_ms(), erased_ms)
+        await store_report(self.activity, report_id, report, owner)
 
     # The parts are imported when an engine opens: importing its name stays cheap.
 

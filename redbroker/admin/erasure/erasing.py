@@ -216,9 +216,10 @@ class Eraser:
     async def _let_readers_follow(self, topics: dict[str, Topic]) -> None:
         """Let running handlers forget what was erased in these topics, wait for that, and clean up the reports."""
         topics = topics | {self._topic.name: self._topic}  # a handler follows only its topic, also for its retries
+        now_ms = await self._engine.activity.cluster_now_ms()  # the clock of the reports
         for topic in topics.values():
             with self._hiding_name(topic):
-                await self._engine.topics.mark_erased(topic)
+                await self._engine.topics.mark_erased(topic, now_ms)
         readers = await load_readers(self._engine, topics)
         if readers:
             await asyncio.sleep(FOLLOW_S)

@@ -91,4 +91,4 @@ async def remove_old_reports(engine: Engine, topics: Collection[str], groups: It
         old_names = [name for name, report in reports.items() if now_ms - report.time_ms > RENEWED_MS]
         if deletions := {name: b"" for name in old_names if not name.endswith(ANSWERS_SUFFIX)}:
             await activity.store(group, "outages", deletions)
-    await remove_reasons(activity, topics)
+    await remove_reasons(activity, await engine.topics.load_erased_ms(topics))

@@ -152,7 +152,7 @@ class Failures:
             self._functions[function].failed.pop(work, None)
 
     def remove_retries_from_problems(self) -> None:
-        """Take all work off the list of problems, with its error messages. What fails again is listed again."""
+        """Take all work off the list of problems, as some of it is erased. What fails again is listed again."""
         for key in self.troubles.list_keys(self.owner, RETRIES):
             self.troubles.end(key)
 

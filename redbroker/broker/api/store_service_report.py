@@ -12,7 +12,7 @@ from redbroker.base.troubles import Owner
 from redbroker.base.types import BROADCAST
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.reports.service_reports import REPORT_BYTES_MAX, Flow, decode_report, store_report
+from redbroker.engine.reports.service_reports import REPORT_BYTES_MAX, Flow, decode_report
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -58,7 +58,7 @@ async def store_service_report(request: Any, ctx: RequestContext) -> Any:
     troubles = tuple(trouble for trouble in report.troubles if _may_own(trouble.owner, ctx))
     failures = tuple(share for share in report.failures if is_permitted(Flow(share.topic, share.group), ctx))
     permitted_report = report._replace(kind="sdk", rates=rates, troubles=troubles, failures=failures)
-    await store_report(ctx.engine.activity, request.report_id, permitted_report, owner=ctx.session.principal)
+    await ctx.engine.store_service_report(request.report_id, permitted_report, owner=ctx.session.principal)
     return API.Response()
 
 

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -171,6 +171,14 @@ class Topics(TopicCache, NotifiedFollower):
         stored = await self._storage.call(self._keys.topics, "HGET", self._keys.topics, topic.name)
         current = None if stored is None else self._unpack(topic.name, stored)
         return current if current is not None and current.id == topic.id else None
+
+    async def load_erased_ms(self, names: Collection[str]) -> dict[str, int]:
+        """Return `erased_ms` of those of these topics that have had an erasure. It asks Redis: a cache can be late."""
+        if not names:
+            return {}
+        entries = await self._storage.call(self._keys.topics, "HMGET", self._keys.topics, *names)
+        topics = [self._unpack(name, stored) for name, stored in zip(names, entries, strict=True) if stored]
+        return {topic.name: topic.erased_ms for topic in topics if topic.erased_ms}
 
     @property
     def lost(self) -> bool:
@@ -406,9 +414,9 @@ class Topics(TopicCache, NotifiedFollower):
         """
         await self._mark(topic, repack_with_delayed_events)
 
-    async def mark_erased(self, topic: Topic) -> None:
+    async def mark_erased(self, topic: Topic, now_ms: int) -> None:
         """Raise `erased_ms` of a topic, and wait until the replicas have that. Raises KafkaError."""
-        await self._mark(topic, partial(repack_as_erased, now_ms=int(time.time() * 1000)))
+        await self._mark(topic, partial(repack_as_erased, now_ms=now_ms))
 
     async def _mark(self, topic: Topic, repack: Callable[[bytes], bytes]) -> None:
         keys = self._keys

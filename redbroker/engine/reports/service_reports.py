@@ -8,7 +8,7 @@ A process of the SDK reports about itself, and a worker about its Kafka clients 
 
 import hashlib
 import math
-from collections.abc import Container
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
 import orjson
@@ -133,6 +133,12 @@ class ServiceReport(NamedTuple):
         """The groups and queues in which it reads."""
         return {flow.group for flow in self.rates if flow.has_group}
 
+    def find_topics(self, owner: Owner) -> set[str]:
+        """Return the topics that a trouble of this owner is about. A group without a topic means all that it reads."""
+        if owner.topic:
+            return {owner.topic}
+        return {flow.topic for flow in self.rates if flow.has_group and flow.group == owner.group}
+
     @property
     def can_leave_work(self) -> bool:
         """Whether work can wait for this process when it has stopped."""
@@ -187,7 +193,8 @@ def _encode_troubles(troubles: tuple[Trouble, ...]) -> list[tuple[object, ...]]:
     rows: list[tuple[object, ...]] = []
     for trouble in worst_first[:TROUBLES_MAX]:
         texts = map(_shorten, (trouble.cause, trouble.reason, trouble.remedy, trouble.function))
-        rows.append((*trouble.owner, trouble.state, *texts, trouble.age_s, trouble.amount, trouble.ends_in_s))
+        numbers = (trouble.age_s, trouble.amount, trouble.ends_in_s, trouble.reason_age_s)
+        rows.append((*trouble.owner, trouble.state, *texts, *numbers))
     while len(orjson.dumps(rows)) > TROUBLE_BYTES_MAX:
         rows.pop()
     return rows
@@ -288,7 +295,7 @@ def _decode_trouble(row: Any) -> Trouble | None:
             age_s,
             amount,
             ends_in_s,
-            *_,
+            *rest,
         ]:
             has_texts = all(isinstance(text, str) for text in (cause, reason, remedy, function))
             if state not in get_args(State) or not has_texts or not all(map(_is_amount, (age_s, amount, ends_in_s))):
@@ -303,6 +310,7 @@ def _decode_trouble(row: Any) -> Trouble | None:
                 amount=int(amount),
                 function=_shorten(function),
                 ends_in_s=float(ends_in_s),
+                reason_age_s=float(rest[0]) if rest and _is_amount(rest[0]) else None,
             )
     return None
 
@@ -347,20 +355,29 @@ async def load_reports(activity: Activity, part: ClusterPart) -> list[SeenReport
     return seen_reports
 
 
-async def remove_reasons(activity: Activity, topics: Container[str]) -> None:
-    """Replace the reasons of the troubles in these topics in all stored reports: an error can quote a record.
+def hide_erased_reasons(report: ServiceReport, time_ms: int, erased_ms: Mapping[str, int]) -> ServiceReport:
+    """Replace each reason that is older than the last erasure in its topic, because an error can quote a record.
 
-    A running process reports the reasons again that still hold. Raises KafkaError.
+    `time_ms` is the time of the report, and `erased_ms` has that of the erasures by topic. Both are of Redis's clock.
     """
+    troubles = []
+    for trouble in report.troubles:
+        reason_age_s = trouble.age_s if trouble.reason_age_s is None else trouble.reason_age_s
+        noted_ms = time_ms - round(reason_age_s * 1000)
+        topics = report.find_topics(trouble.owner) & erased_ms.keys()
+        is_erased = any(noted_ms <= erased_ms[topic] for topic in topics)
+        troubles.append(trouble._replace(reason=ERASED_REASON) if is_erased else trouble)
+    return report._replace(troubles=tuple(troubles))
+
+
+async def remove_reasons(activity: Activity, erased_ms: Mapping[str, int]) -> None:
+    """Apply `hide_erased_reasons` to the reports that are stored already. Raises KafkaError."""
     parts: tuple[ClusterPart, ...] = ("processes", "services")
     for part in parts:
         for field, stored in (await activity.read_cluster_reports(part)).items():
             report = decode_report(stored.text)
-            if report is None or not any(trouble.owner.topic in topics for trouble in report.troubles):
+            if report is None:
                 continue
-            troubles = tuple(
-                trouble._replace(reason=ERASED_REASON) if trouble.owner.topic in topics else trouble
-                for trouble in report.troubles
-            )
-            text = encode_report(report._replace(troubles=troubles))
-            await activity.correct_cluster_report(part, field, stored._replace(text=text))
+            cleaned_report = hide_erased_reasons(report, stored.time_ms, erased_ms)
+            if cleaned_report != report:
+                await activity.correct_cluster_report(part, field, stored._replace(text=encode_report(cleaned_report)))

@@ -192,3 +192,45 @@ async def test_a_record_that_is_trimmed_or_lost_is_not_taken_for_an_erased_one(v
         loader = RecordLoader(connection, Owner("billing", "orders"))
         loader.distrust({ORDERS: 4})
         assert await loader.load([trimmed, erased, kept, replaced, lost]) == [trimmed, kept, replaced, lost]
+
+
+async def test_the_error_of_a_broadcast_handler_does_not_return(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", key=str, value=str, partitions=1)
+    invoices = app.topic("invoices", key=str, value=str, partitions=1)
+
+    async def push(name: str) -> None:
+        raise ValueError(f"no socket of {name}")
+
+    orders.subscribe(broadcast=True)(push)
+    invoices.subscribe(broadcast=True)(push)
+    async with app:
+        await orders.send("annabel", key="annabel")
+        await invoices.send("cecilia", key="cecilia")
+        await asyncio.sleep(120)  # the process is idle now
+        assert b"annabel" in read_reports(valkey)
+        await erase(valkey.url, "annabel")
+        for _ in range(60):
+            assert b"annabel" not in read_reports(valkey)
+            assert b"cecilia" in read_reports(valkey)
+            await asyncio.sleep(1)
+        await orders.send("robert", key="robert")
+        await until(lambda: b"no socket of robert" in read_reports(valkey), timeout_s=60)
+        await erase(valkey.url, "robert")
+    assert b"robert" not in read_reports(valkey)  # the last report of the process
+
+
+@pytest.mark.parametrize("keys", [["robert", "annabel"], ["annabel", "robert"]])
+@pytest.mark.parametrize("wait_s", [40, 47, 55, 200])
+async def test_an_outage_that_goes_on_loses_the_error_of_an_erased_record(
+    valkey: Server, keys: list[str], wait_s: int
+) -> None:
+    billing = Billing(valkey.url, set(keys), retry=Retry(outage_on=(ConnectionError,), attempts=None))
+    async with billing.app:
+        await billing.send(*keys)
+        await asyncio.sleep(wait_s)
+        await erase(valkey.url, "annabel")
+        for _ in range(90):
+            assert b"annabel" not in read_reports(valkey)
+            await asyncio.sleep(1)
+        assert b"no account of robert" in read_reports(valkey)

@@ -9,7 +9,14 @@ from redbroker.base.troubles import Owner, Trouble
 from redbroker.base.types import BROADCAST
 from redbroker.broker.api import store_service_report
 from redbroker.engine.reports import activity
-from redbroker.engine.reports.service_reports import REPORT_BYTES_MAX, Flow, ServiceReport, encode_report, load_reports
+from redbroker.engine.reports.service_reports import (
+    ERASED_REASON,
+    REPORT_BYTES_MAX,
+    Flow,
+    ServiceReport,
+    encode_report,
+    load_reports,
+)
 from tests.support.queue_calls import Team
 from tests.support.worker import DirectWorker
 
@@ -81,3 +88,19 @@ async def test_a_client_cannot_report_troubles_of_the_work_of_others(worker: Dir
     await store(shop, text=encode_report(ServiceReport("shop", "sdk", "pod:1", {}, troubles=troubles)))
     [report] = await load(shop)
     assert report.troubles == troubles[: len(own)]
+
+
+@pytest.mark.parametrize("owner", [Owner(topic="shop.orders"), Owner("shop.app", "shop.orders"), Owner("shop.app")])
+async def test_a_reason_from_before_an_erasure_is_not_stored(worker: DirectWorker, owner: Owner) -> None:
+    shop = await Team.of(worker, "shop")
+    topic = await shop.engine.topics.create("shop.orders", 1)
+    await shop.engine.topics.mark_erased(topic, await shop.engine.activity.cluster_now_ms() - 600_000)
+    earlier = Trouble(owner, "stall", "stopped", "Ann hangs", "Wait.", 900.0, 1, reason_age_s=700.0)
+    of_earlier_release = earlier._replace(reason_age_s=None)
+    later = earlier._replace(reason_age_s=1.0)
+    others = [earlier._replace(owner=other) for other in (Owner(topic="shop.bills"), Owner("shop.other"))]
+    troubles = (earlier, of_earlier_release, later, *others)
+    rates = {Flow("shop.orders", "shop.app"): 0.0}
+    await store(shop, text=encode_report(ServiceReport("shop", "sdk", "pod:1", rates, troubles=troubles)))
+    [report] = await load(shop)
+    assert [trouble.reason for trouble in report.troubles] == [ERASED_REASON] * 2 + ["Ann hangs"] * 3
