@@ -13,7 +13,7 @@ After the notification of a small batch, the message `batch <position and bytes>
 (see `log/fetches.py`).
 
 If a partition has replicas, `gate` holds its notifications back. `advance` wakes the readers when the high watermark
-has reached the new end (see `watermark.py`).
+has reached the new end. The messages `promised …` and `confirmed …` also concern that (see `watermark.py`).
 
 Pub/sub knows no databases. So a counter in Redis begins with zeros that name its database (`lua/lib/announce.lua`), and
 notifications of other databases are ignored.
@@ -134,6 +134,8 @@ class Notifications:
         self._subscription_count = 0  # how many have begun: the number of the newest one
         self.gate: Callable[[bytes, int, int], bool] = lambda channel, end, counter: False
         """Whether a notification (channel, log end offset, counter) must wait for the high watermark."""
+        self.on_confirmation: Callable[[bytes, list[bytes]], None] = lambda channel, words: None
+        """Called with the words of each message `promised …` or `confirmed …`."""
         self.database = 0
         """The number of the database. Others on the same server can have channels with the same names."""
         self.keeps_batches = False
@@ -323,6 +325,10 @@ class Notifications:
                 batch, _, digits = digits.rpartition(b" ")
                 if digits.isdigit() and self._is_from_own_database(digits):
                     state.batch = batch
+            elif prefix in (b"promised", b"confirmed"):
+                words = message.split()
+                if words[-1].isdigit() and self._is_from_own_database(words[-1]):
+                    self.on_confirmation(channel, words)
         for callback in state.listeners:
             callback(message)
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Argument, PendingReply, Storage
     from redbroker.settings.config import Settings
 
-REPLY_HEAD_FIELDS = 5
+REPLY_HEAD_FIELDS = 6
 """The number of fields in a reply of append.lua before the results of the batches."""
 CALL_BATCHES_MAX = 64
 CALL_BYTES_MAX = 4 * 1024 * 1024

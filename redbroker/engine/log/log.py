@@ -432,19 +432,22 @@ class Log:
         Call it after a `wait` for `read`, whose `last_result` had no records. The cached state of the log advances as
         in a read.
 
-        With replicas the result is None, because a batch is published before they have confirmed it.
+        A batch is published before replicas have it. So with replicas, the high watermark must have passed it.
         """
         partition = self.partitions.get(read.topic, read.partition)
         message = self._notifications.get_batch(partition.keys.tail)
-        if message is None or self._watermark.count_required_replicas(partition):
+        if message is None:
             return None
         result = parse_published(message, read, last_result)
         if result is None or result.leader_epoch != partition.leader_epoch:
             return None
-        if partition.high_watermark == read.offset:  # otherwise another read or an append has advanced it
+        if self._watermark.count_required_replicas(partition):
+            if partition.watermark_epoch != result.leader_epoch or partition.high_watermark < result.high_watermark:
+                return None
+        elif partition.high_watermark == read.offset:  # otherwise another read or an append has advanced it
             partition.log_start_offset = max(partition.log_start_offset, result.log_start_offset)
             partition.set_high_watermark(epoch=0, offset=result.high_watermark, written=result.written)
-            self.loss_watch.note_end(partition, result.leader_epoch, partition.log_start_offset, result.high_watermark)
+        self.loss_watch.note_end(partition, result.leader_epoch, partition.log_start_offset, result.high_watermark)
         return result
 
     def follow(

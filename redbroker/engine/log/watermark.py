@@ -15,6 +15,11 @@ the high watermark is correct for this epoch of this log, even if a failover fol
 Each worker determines the high watermark itself. The next append or confirmation stores it in Redis (`confirmed`).
 Other workers use it from there, also when no replica is left.
 
+Hundreds of readers, such as broadcast handlers, would each ask the replicas for each record. So if a partition has
+many, the writer shares its confirmation. A reader asks for its own only if that has not arrived after `PROMISE_S`:
+
+    append.lua ─► "promised <topic id> <epoch> <end>" ── WAIT ──► announce_confirmed.lua ─► "confirmed" and the same
+
 If too few replicas are in sync, the high watermark stands still and readers wait, as in Kafka.
 """
 
@@ -45,6 +50,7 @@ BUSY_CALLS_PER_S = 400
 rounds become rarer, down to one in `BUSY_ROUND_S`.
 """
 RETRY_S = 0.05
+PROMISE_S = 0.5
 CONFIRMED_AT_ONCE = 1_000
 STORE_S = 1.0
 """A high watermark that has not moved for one to two times this long is stored in Redis."""
@@ -73,6 +79,13 @@ class Round(NamedTuple):
 
 
 NO_ROUND = Round(0.0, 0, 0.0)
+
+
+class Promise(NamedTuple):
+    """A writer will publish the confirmation of a log up to `end_offset`. The `timer` ends the wait for that."""
+
+    end_offset: int
+    timer: asyncio.TimerHandle
 
 
 class SharedConfirmation(NamedTuple):
@@ -104,11 +117,13 @@ class Watermark:
         self._last_round: dict[Address, Round] = {}
         self._unconfirmed_appends = 0  # appends that only a round can confirm
         self._round_tasks: dict[Address, asyncio.Task[None]] = {}
+        self._promises: dict[Partition, Promise] = {}
         self._moved: set[Partition] = set()  # since the last call of `_store`, or it failed for them
         self._unstored: set[Partition] = set()  # moved before that
         self._store_task: asyncio.Task[None] | None = None
         self._closed = False
         notifications.gate = self._hold_back_notification
+        notifications.on_confirmation = self._follow_writer
 
     async def close(self) -> None:
         """Stop confirming, and store the last high watermarks in Redis. This gives up after `STORE_S`."""
@@ -191,7 +206,7 @@ class Watermark:
 
         Otherwise remember the new log end as unconfirmed, and schedule a confirmation if readers wait.
         """
-        log_start_offset, epoch, end_offset, written, replication_id = reply[:5]
+        log_start_offset, epoch, end_offset, written, replication_id, is_promised = reply[:6]
         replicas = self.count_required_replicas(partition)
         if not replicas:
             self._notifications.notify_locally(partition.keys.tail, end_offset, written)
@@ -199,6 +214,8 @@ class Watermark:
             partition.set_high_watermark(epoch=0, offset=end_offset, written=written)
         elif acked >= replicas:
             self._accept_confirmed_end(partition, log_start_offset, epoch, end_offset, written)
+            if is_promised:
+                self._publish_confirmation(partition, epoch, end_offset, written)
         else:
             previous = partition.unconfirmed
             if previous is None or (epoch, end_offset) > (previous.leader_epoch, previous.log_end_offset):
@@ -247,6 +264,49 @@ class Watermark:
             if not partition.pending_calls:  # otherwise the reply of our own append decides
                 self.confirm_soon(partition)
         return True
+
+    # --- sharing it with many readers ----------------------------------------------------------------------------
+
+    def _publish_confirmation(self, partition: Partition, epoch: int, end_offset: int, written: int) -> None:
+        """Publish a log end that replicas have confirmed. A failure only costs the readers `PROMISE_S`."""
+        args = (partition.topic.hex, epoch, end_offset, written)
+        reply = self._storage.run(script("announce_confirmed"), (partition.keys.tail,), args, fail_fast=True)
+        reply.add_done_callback(lambda call: call.cancelled() or call.exception())  # so that asyncio logs no error
+
+    def _follow_writer(self, channel: bytes, words: list[bytes]) -> None:
+        """Wait for the confirmation that a writer has promised, or move the high watermark to the one that it sends."""
+        kind, topic_id, *numbers = words
+        epoch, end_offset, written = map(int, numbers)
+        partition = self._by_channel.get(channel)
+        if partition is None or (topic_id, epoch) != (partition.topic.hex, partition.watermark_epoch):
+            return  # a new log or leader epoch is left to this process's own calls, which also notice lost records
+        if kind == b"promised":
+            self._await_promise(partition, end_offset)
+            return
+        if end_offset > partition.high_watermark:
+            partition.log_end_offset = max(end_offset, partition.log_end_offset)
+            self._move(partition, epoch, end_offset, written, stored=True)  # the writer stores it
+        promise = self._promises.get(partition)
+        if promise is not None and promise.end_offset <= end_offset:
+            self._stop_waiting(partition)
+
+    def _await_promise(self, partition: Partition, end_offset: int) -> None:
+        """Leave the confirmation up to `end_offset` to its writer. Further promises do not prolong a wait."""
+        if promise := self._promises.get(partition):
+            timer = promise.timer
+        else:
+            timer = asyncio.get_running_loop().call_later(PROMISE_S, self._stop_waiting, partition)
+        self._promises[partition] = Promise(end_offset, timer)
+
+    def _stop_waiting(self, partition: Partition) -> None:
+        """Forget the promise for a partition, and ask the replicas for what is still not confirmed."""
+        self._promises.pop(partition).timer.cancel()
+        self.confirm_pending(partition)
+
+    def _is_promised(self, partition: Partition) -> bool:
+        """Return whether a writer is about to publish the confirmation of the known log end."""
+        promise = self._promises.get(partition)
+        return promise is not None and promise.end_offset >= partition.log_end_offset
 
     # --- storing it ----------------------------------------------------------------------------------------------
 
@@ -405,6 +465,7 @@ class Watermark:
             partitions = self._scheduled.pop(address)
             for partition in partitions:
                 partition.confirmation_scheduled = False
+            partitions = [partition for partition in partitions if not self._is_promised(partition)]
             self._last_round[address] = last_round.next(clock(), self._unconfirmed_appends)
             for postponed in partitions[CONFIRMED_AT_ONCE:]:
                 self.confirm_soon(postponed)

@@ -32,7 +32,10 @@
 -- Events among them age from now on, too, so that retention does not delete a late one at once.
 --
 -- A single small batch is also published, which saves waiting consumers a read (engine/log/fetches.py). That is done
--- only if all of them may have it at once: no replica must confirm it, and no transaction is open.
+-- only if no transaction is open, and they need not ask the replicas: there are none, or their answer is `promised`.
+--
+-- `promised` is 1 if many processes wait for the records, and the caller waits for the replicas anyway. It must then
+-- publish their confirmation, so that not each of these processes asks for its own (engine/log/watermark.py).
 --
 -- `copies` is how many copies must be in sync, including the master. `alone` is explained in lib/producers.lua.
 --
@@ -42,13 +45,14 @@
 -- OPTIONAL transactions open aborted stable outcome delayed delayed_batches unique held
 -- ARGV     topic_id copies non_replicas expiration_s producers_max replicas watermark_epoch watermark alone transaction
 -- REST     batch
--- RETURNS  log_start leader_epoch log_end written replication_id result...
+-- RETURNS  log_start leader_epoch log_end written replication_id promised result...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS KAFKA_STORAGE_ERROR
 -- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
 -- USES     reject wrong_topic leader_epoch in_sync_replicas producers high_watermark allow_when_full transactions
 -- USES     clock delayed announce write_times staged_events pinned_epoch
 
 local PUBLISHED_BYTES_MAX = 2048
+local MANY_SUBSCRIBERS = 8
 local EXACT_MAX = 2 ^ 53
 
 -- 1. Read the state, and check the topic and the replicas. `first` is the log start offset of a tiered partition.
@@ -98,13 +102,14 @@ local written = old_written + 0
 largest = largest + 0
 time = time + 0
 local appended, appended_bytes, duplicates = 0, 0, 0
+local promised = 0
 local time_at, now
 local results = {}
 
 -- 4. Check the state of the transaction. A marker that has nothing to end is not appended.
 if step then
   if token ~= '' and not is_decided(outcome, token) then
-    return {log_start, epoch, log_end, written, replicas > 0 and rid or '', 'INVALID_TXN_STATE'}
+    return {log_start, epoch, log_end, written, replicas > 0 and rid or '', 0, 'INVALID_TXN_STATE'}
   end
   local rejected
   found, rejected = find_transaction(transactions, writer, number)
@@ -114,7 +119,7 @@ if step then
       store_transaction(transactions, writer, number, 'ended', name, expiration_s, producers_max)
     end
     redis.call('HINCRBY', state, 'duplicates', 1)
-    return {log_start, epoch, log_end, written, replicas > 0 and rid or '', {-1}}
+    return {log_start, epoch, log_end, written, replicas > 0 and rid or '', 0, {-1}}
   elseif found == 'ended' then
     return reject('INVALID_TXN_STATE', 'the transaction has ended')
   end
@@ -217,9 +222,13 @@ if appended > 0 then
   if batches % 64 < appended or written % 1048576 < appended_bytes then -- one index entry per 64 batches or MiB
     redis.call('ZADD', times, time, string.format('%016d:%d', log_end - 1, written))
   end
-  local has_subscribers = announce(tail, end_text, written_text) > 0
+  local subscribers = announce(tail, end_text, written_text)
+  if subscribers >= MANY_SUBSCRIBERS and replicas > 0 and copies - 1 >= replicas then
+    promised = 1
+    announce(tail, 'promised ' .. id .. ' ' .. epoch_text .. ' ' .. end_text, written_text)
+  end
   local is_one_small_batch = #ARGV == REST and #ARGV[REST] <= PUBLISHED_BYTES_MAX
-  if has_subscribers and is_one_small_batch and replicas == 0 and not step and not delayed
+  if subscribers > 0 and is_one_small_batch and (replicas == 0 or promised == 1) and not step and not delayed
     and not redis.call('HGET', state, 'stable') then
     local position = epoch_text .. ' ' .. (first or start) .. ' ' .. old_end
     announce(tail, 'batch ' .. id .. ' ' .. position .. ' ' .. ARGV[REST], written_text)
@@ -235,4 +244,4 @@ if appended > 0 then
     store_transaction(transactions, writer, number, 'open', name, expiration_s, producers_max)
   end
 end
-return {log_start, epoch, log_end, written, replicas > 0 and rid or '', unpack(results)}
+return {log_start, epoch, log_end, written, replicas > 0 and rid or '', promised, unpack(results)}

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log import watermark
 from redbroker.engine.log.log import Append, Appended, EpochEnd, Log, Read, ReadResult
@@ -95,6 +96,71 @@ async def test_another_process_reads_to_the_last_acknowledged_record_without_wai
             assert isinstance(await put(log, topic, acks=-1), Appended)
             result = await get(other, Read(topic, 0, offset, 1 << 20, committed=committed))
             assert [batch.base_offset for batch in result.batches] == [offset]
+
+
+@contextlib.asynccontextmanager
+async def many_readers(master: Server, topic: Topic, count: int = 8) -> AsyncIterator[list[list[int]]]:
+    """Let processes follow partition 0 as consumers of the SDK do. Yield the offsets that each has received."""
+
+    async def follow(log: Log, offsets: list[int]) -> None:
+        fetches = log.create_fetches()
+        while True:
+            read = Read(topic, 0, len(offsets), 1 << 20)
+            [result] = await fetches.read([read], 1 << 20)
+            if not result.batches:
+                result = (await fetches.wait([(read, result)], 60)).get(0, result)
+            offsets += [batch.base_offset for batch in result.batches]
+
+    received: list[list[int]] = [[] for _ in range(count)]
+    async with contextlib.AsyncExitStack() as stack:
+        for offsets in received:
+            log = await stack.enter_async_context(log_at(master, copies=2))
+            stack.push_async_callback(cancel_and_wait, asyncio.create_task(follow(log, offsets)))
+            tail = log.partitions.get(topic, 0).keys.tail
+            await until(lambda log=log: log.partitions.get(topic, 0).subscription)
+        assert master.command("PUBSUB", "SHARDNUMSUB", tail) == [tail, count]
+        yield received
+
+
+async def test_many_readers_share_the_confirmation_of_the_writer(
+    log: Log, topic: Topic, master: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watermark, "PROMISE_S", 60)
+    async with many_readers(master, topic) as received:
+        earlier_waits = calls(master, "wait")
+        earlier_reads = calls(master, "xrange")
+        for count in range(1, 21):
+            assert isinstance(await put(log, topic, acks=-1), Appended)
+            await until(lambda count=count: received == [list(range(count))] * 8)
+        # Each would be 160 if all readers asked. One does if it sees the notification apart from the promise.
+        assert calls(master, "wait") - earlier_waits < 60
+        assert calls(master, "xrange") - earlier_reads < 60
+
+
+async def test_many_readers_get_no_record_that_the_replica_lacks_and_outlast_a_broken_promise(
+    log: Log, topic: Topic, master: Server, replica: Server
+) -> None:
+    async with many_readers(master, topic) as received:
+        assert isinstance(await put(log, topic, acks=-1), Appended)
+        await until(lambda: received == [[0]] * 8)
+        with paused(replica):
+            error = await put(log, topic, acks=-1, timeout_ms=100)
+            assert code_of(error) == ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
+            await asyncio.sleep(watermark.PROMISE_S + 0.3)
+            assert received == [[0]] * 8
+        await until(lambda: received == [[0, 1]] * 8)
+
+
+@pytest.mark.parametrize(("count", "acks"), [(7, -1), (8, 1)], ids=["few readers", "a writer that does not wait"])
+async def test_readers_wait_for_no_writer_without_a_promise(
+    log: Log, topic: Topic, master: Server, monkeypatch: pytest.MonkeyPatch, count: int, acks: int
+) -> None:
+    monkeypatch.setattr(watermark, "PROMISE_S", 600)
+    async with many_readers(master, topic, count) as received:
+        earlier_messages = calls(master, "spublish")
+        assert isinstance(await put(log, topic, acks=acks), Appended)
+        await until(lambda: received == [[0]] * count)
+        assert calls(master, "spublish") - earlier_messages == 1
 
 
 async def test_another_process_can_cancel_a_job_as_soon_as_it_is_sent(
