@@ -71,7 +71,7 @@ async def test_it_leaves_the_polls_and_duties_of_a_reader_to_others(valkey: Serv
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("setup", "count", "idle_per_s_max", "per_event_max"),
-    in_long(("single", 500, 1, 1), ("replica", 500, 1, 20), ("worker", 30, 4, 4)),
+    in_long(("single", 500, 1, 1), ("replica", 500, 1, 2), ("worker", 30, 4, 4)),
 )
 async def test_the_commands_of_many_apps(setup: str, count: int, idle_per_s_max: int, per_event_max: int) -> None:
     """The limits are for each app. With `worker`, the apps use `kafka://`, and Redis has a replica, too."""
