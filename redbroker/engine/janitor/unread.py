@@ -186,7 +186,10 @@ class UnreadCounter:
                 ranges.append(await count(partition, start, end))
             except KafkaError as error:
                 _log_failure(error)
-        return [unread for unread in ranges if unread and unread.records > 0]
+        losses = [unread for unread in ranges if unread and unread.records > 0]
+        if partition.topic.tiered and partition.topic.erased_ms:  # in the bucket, erased offsets count as records
+            return [unread._replace(is_exact=False) for unread in losses]
+        return losses
 
     async def _count_dead_letters(
         self, groups: Sequence[str], share_groups: Sequence[str], partition: Partition, start: int, end: int

@@ -28,6 +28,7 @@ from tests.support import tiered
 from tests.support.engines import either_engine
 from tests.support.failures import configured
 from tests.support.servers import Server
+from tests.support.tiered_shop import SMALL, Shop
 from tests.support.transactions import TransactionalProducer
 from tests.support.unread import HOUR, commit, fall_behind, join, put
 
@@ -229,6 +230,24 @@ async def test_a_share_group_misses_what_it_has_not_finished(engine: Engine) -> 
     assert await retain(engine) == {"slow": 15}
     await engine.share_offsets.forget("slow", [topic])
     assert await retain(engine) == {}
+
+
+@pytest.mark.parametrize("has_erasure", [False, True])
+async def test_a_loss_in_the_bucket_is_only_an_upper_limit_after_an_erasure(
+    valkey: Server, tmp_path: Path, has_erasure: bool
+) -> None:
+    async with tiered.tiered_engine(valkey.url, tmp_path, **SMALL) as engine:
+        shop = Shop(engine, await engine.topics.create("orders", configs=tiered.LOCAL_NOTHING))
+        await shop.fill(30)
+        await commit(engine, 0)
+        await shop.copy_all()
+        if has_erasure:
+            assert await shop.erase()
+            await engine.topics.mark_erased(shop.topic, await engine.activity.cluster_now_ms())
+        await engine.topics.configure("orders", {"retention.ms": "1"})
+        assert (await retain(engine))["billing"] >= len(shop.expected)
+        [missed] = await engine.reading.deleted_unread.load(await engine.activity.cluster_now_ms())
+        assert missed.is_exact == (missed.records == len(shop.expected)) == (not has_erasure)
 
 
 async def test_tiered_records_are_missed_only_when_they_leave_the_bucket(valkey: Server, tmp_path: Path) -> None:
