@@ -94,7 +94,7 @@ def _print_findings(plan: ResendPlan) -> None:
         events = f"of the type {counts.type!r} in {counts.topic}"
         if counts.deleted:
             deleted = format_count(counts.deleted, "skipped event")
-            warn(escape_controls(f"retention or compaction has deleted {deleted} {events}"))
+            warn(escape_controls(f"retention, compaction or an erasure has deleted {deleted} {events}"))
         if counts.waiting:
             waiting = format_count(counts.waiting, "event")
             print_note(escape_controls(f"Already sent, and waiting for the group: {waiting} {events}."))

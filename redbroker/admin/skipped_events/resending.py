@@ -54,7 +54,7 @@ class TypeCounts:
     waiting: int = 0
     """An earlier run has sent them, and the group has not read their copies yet."""
     deleted: int = 0
-    """By retention or compaction."""
+    """By retention or compaction. Where these may have been at work, erased events count, too."""
 
 
 @dataclass(slots=True)

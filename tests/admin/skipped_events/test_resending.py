@@ -321,6 +321,18 @@ def test_an_erased_event_is_not_sent_again_and_is_no_loss(
     assert (shop.calls, result.json["still_skipped"]) == ([0, 1][trimmed_count:], 0)
 
 
+def test_a_compacted_topic_names_an_erasure_as_a_cause(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasing, "FOLLOW_S", 0)  # no handler runs
+    shop = Shop(teams, "erasedtable")
+    shop.send("fee", "fee")
+    shop.deploy(["added"])
+    teams.redis.out(f"topic config {shop.topic} --set cleanup.policy=compact")
+    teams.redis.out(f"topic erase {shop.topic} --key {shop.topic}-1 --yes")
+    with shop.run(["added", "fee"]):
+        result = teams.redis("group resend-skipped --yes", shop.group)
+    assert "retention, compaction or an erasure has deleted 1 skipped event" in result.err
+
+
 def test_a_team_repairs_its_group_in_the_topic_of_another_team(teams: Teams) -> None:
     shop = Shop(teams, "b.tasks", "a.billing")
     teams.user("admin").out("acl add alice -o read --topic b.tasks")
