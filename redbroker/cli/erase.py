@@ -47,7 +47,7 @@ def erase(
 ) -> None:
     """Erase the records of one key, with their retries, dead letters and delayed events. All other offsets stay.
 
-    It fails if no record has the key. If it was interrupted, repeat it.
+    It fails if no record has the key. If it was interrupted, repeat it with --yes.
     """
     from redbroker.admin.erasure.request import encode_key
 
@@ -62,7 +62,7 @@ def erase(
 
     preview = run(dry_run=True)
     if not preview.total and (dry_run or not yes):  # with --yes it goes on, to finish what a crash has left
-        raise UsageError(_describe_no_match(name) + ". To finish an interrupted erasure, use --yes")
+        raise UsageError(_describe_no_match(name))
     print_warnings(_describe_unhandled(preview))
     details = {"topic": name, **dataclasses.asdict(preview)}
     if not confirm(f"erase {_describe(preview, name)}", yes=yes, dry_run=dry_run, output=output, details=details):

@@ -66,6 +66,7 @@ def test_a_typo_is_no_success(teams: Teams, option: str) -> None:
     error = teams.redis.error("topic erase typos --key cecila", option)
     assert "no record of typos has this key" in error
     assert "cecila" not in error
+    assert "--yes" not in error
 
 
 @pytest.mark.parametrize("options", ["", "--key=", "--key-base64=", "--key a --key-base64 YQ==", "--key-base64 %"])

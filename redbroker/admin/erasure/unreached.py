@@ -44,8 +44,8 @@ async def describe_unreached(
     witnessed = MetaKeys(engine.settings.key_prefix).witnessed
     if await engine.storage.call(witnessed, "ZSCORE", witnessed, topic.hex) is not None:
         sentences.append(
-            f"The table of an outbox that sends to {topic.name}. It keeps sent events for an hour of its service's run,"
-            " and still sends those that wait."
+            f"The tables of an outbox that sends to {topic.name}. Events in redbroker_outbox are still sent. Those in"
+            " redbroker_sent stay until the service has run for another hour, unless you delete these rows."
         )
     if topic.mirrored_id:
         sentences.append(f"The Kafka cluster from which a mirror has copied {topic.name}.")

@@ -211,11 +211,25 @@ async def test_an_erasure_resends_nothing(server: Server, shop: Shop) -> None:
     async with Admin(server.url) as admin:
         erasure = await admin.erase_key("orders", "annabel")
     assert (erasure.records, erasure.delayed_events) == (1, 1)
-    assert "The table of an outbox" in erasure.remaining[0]
+    assert any("redbroker_sent" in copy and "redbroker_outbox" in copy for copy in erasure.remaining)
     await restore(server, None)  # the relay now compares its kept rows with the logs
     await shop.send("b:2", "a:1", "c:1")
     assert shop.app.health()["outbox"]["sent"] == 6 and RESENT not in shop.list_causes()
     assert find_in_redis(server, b"annabel") == []
+
+
+@pytest.mark.parametrize(("driver", "key"), [("psycopg", "'ann'"), ("pysqlite", "CAST('ann' AS BLOB)")])
+async def test_the_kept_events_of_a_key_can_be_deleted_as_the_docs_say(server: Server, shop: Shop, key: str) -> None:
+    await shop.send("b:1")
+    snapshot = save(server)
+    await shop.send("ann:1", "b:2", "ann:2")
+    await shop.send("ann:later", delay="1h")
+    with shop.engine.begin() as db:
+        assert db.exec_driver_sql(f"DELETE FROM redbroker_sent WHERE topic = 'orders' AND key = {key}").rowcount == 3
+    await restore(server, snapshot)
+    await shop.send("b:3")
+    assert await shop.read() == ["b:1", "b:2", "b:3"]
+    assert OLDER_LOSS not in shop.list_causes()
 
 
 async def test_a_loss_of_expired_events_is_listed(server: Server, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
