@@ -166,6 +166,7 @@ class Troubles:
         quiet_s: float = 0.0,
         waited_s: float = 0.0,
         ends_in_s: float = math.inf,
+        is_replay: bool = False,
     ) -> None:
         """Begin a trouble, or note that it goes on. Log `line` at first, and then at most every `remind_s`.
 
@@ -177,6 +178,7 @@ class Troubles:
         quiet_s    nothing is logged until the trouble has lasted for so long
         waited_s   for how long it has lasted already
         ends_in_s  it ends by itself after this time, unless it is noted again
+        is_replay  each call is about the same record in memory. So for an erasure, `reason` is as old as the trouble
         """
         now_s = self._now_s()
         entry = self._find(key)
@@ -189,7 +191,7 @@ class Troubles:
         entry.since_s = min(entry.since_s, now_s - waited_s)
         entry.state = state
         entry.reason = reason
-        entry.noted_s = now_s
+        entry.noted_s = entry.since_s if is_replay else now_s
         entry.remedy = remedy
         entry.function = function
         entry.count = entry.count + 1 if count is None else count

@@ -234,3 +234,25 @@ async def test_an_outage_that_goes_on_loses_the_error_of_an_erased_record(
             assert b"annabel" not in read_reports(valkey)
             await asyncio.sleep(1)
         assert b"no account of robert" in read_reports(valkey)
+
+
+async def test_the_error_of_a_held_stream_does_not_return(valkey: Server) -> None:
+    def greet(name: str) -> str:
+        raise ValueError(f"no title of {name}")
+
+    def build_app() -> RedBroker:
+        app = RedBroker(valkey.url, application_id="greeter")
+        app.stream("orders", key=str, value=str, partitions=1).map(greet).to("greetings")
+        return app
+
+    async with Producer(valkey.url) as producer:
+        async with build_app():
+            await producer.send("orders", b"annabel", key=b"annabel")
+            await until(lambda: b"annabel" in read_reports(valkey), timeout_s=120)
+            await erase(valkey.url, "annabel")
+            for _ in range(120):
+                assert b"annabel" not in read_reports(valkey)
+                await asyncio.sleep(1)
+        async with build_app():
+            await producer.send("orders", b"robert", key=b"robert")
+            await until(lambda: b"no title of robert" in read_reports(valkey), timeout_s=120)

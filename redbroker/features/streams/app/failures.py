@@ -249,6 +249,7 @@ class StreamFailures(Failures):
             remedy=f"{RETRIED} {failure.remedy}",
             count=1,
             reminder=Line(log, logging.ERROR, "After %d attempts: %s", hold.attempts, description),
+            is_replay=True,
         )
         if self._test_failures is not None:
             record = failure.record or self._build_placeholder(hold)
