@@ -304,6 +304,22 @@ def client_wait(call: str, name: str, duration: Any) -> float:
         return started.call_args_list[0].args[0]
 
 
+def group_wait(module: Any, duration: Any) -> float:
+    """The time limit with which the `Admin` of a module begins to wait for a group."""
+    with mock.patch("redbroker.admin.client.wait_until_caught_up") as wait:
+
+        async def run() -> None:
+            async with redbroker.Admin() as admin:
+                await admin.wait_for_group("g", timeout_s=duration)
+
+        if module is blocking:
+            with blocking.Admin() as admin:
+                admin.wait_for_group("g", timeout_s=duration)
+        else:
+            asyncio.run(run())
+    return wait.call_args.args[-1]
+
+
 def numbers_in(value: Any) -> Iterator[float]:
     """The numbers with which a function creates an operator."""
     if type(value) in (int, float):
@@ -407,6 +423,7 @@ JOBS = {
     "FunctionDeclaration.__call__": "result every expires",
     "RedBroker.queue": "result expires",
 }
+GROUP_WAITS = ("Admin.wait_for_group", "blocking.Admin.wait_for_group")
 PRODUCER_SENDS = ("Producer.send", "blocking.Producer.send", "Transaction.send", "Work.send")
 EVENT_SENDS = (
     *("TypedTopic.send", "RedBroker.send", "RedBroker.send_bytes", "BlockingTopic.send", "BlockingApp.send"),
@@ -446,6 +463,8 @@ ARGUMENTS: dict[str, Effect] = {
     ),
     "SentJob.result(timeout_s)": functools.partial(result_wait, False),
     "BlockingSentJob.result(timeout_s)": functools.partial(result_wait, True),
+    "Admin.wait_for_group(timeout_s)": functools.partial(group_wait, redbroker),
+    "blocking.Admin.wait_for_group(timeout_s)": functools.partial(group_wait, blocking),
     "AppTest.advance(seconds)": advanced,
     "BlockingAppTest.advance(seconds)": advanced_without_async,
     **{
@@ -468,7 +487,8 @@ def test_the_table_has_each_duration_of_the_interface() -> None:
 
 def list_argument_cases() -> list[Any]:
     """Pair each argument with whether to try all spellings. If it starts an app or client, that is `long`."""
-    slow_calls = {*JOBS, *EVENT_SENDS, *CLIENT_WAITS, "SentJob.result", "BlockingSentJob.result"} - {"RedBroker.queue"}
+    slow_calls = {*JOBS, *EVENT_SENDS, *CLIENT_WAITS, *GROUP_WAITS, "SentJob.result", "BlockingSentJob.result"}
+    slow_calls.remove("RedBroker.queue")
     cases = []
     for place in ARGUMENTS:
         if place.partition("(")[0] in slow_calls:
@@ -483,7 +503,7 @@ def test_an_argument_has_the_same_effect_however_it_is_written(
     place: str, all_spellings: bool, request: pytest.FixtureRequest
 ) -> None:
     call, name = place[:-1].split("(")
-    if call in CLIENT_WAITS or call in PRODUCER_SENDS:
+    if call in (*CLIENT_WAITS, *PRODUCER_SENDS, *GROUP_WAITS):
         request.getfixturevalue("monkeypatch").setenv("REDBROKER_STORAGE_URL", request.getfixturevalue("valkey").url)
     is_stream = place in WINDOWS or place in TOPOLOGIES
     number = SECONDS * 1000 if name.endswith("_ms") else SECONDS

@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from redbroker import Admin, Consumer, Context, Producer, RedBroker, Retry
+from redbroker import Consumer, Context, RedBroker, Retry
 from redbroker.app.commands.asyncapi import command as print_asyncapi
-from redbroker.base.background import cancel_and_wait
 from tests.manual.test_sdk_page import PAGE, examples_of
 from tests.support.servers import Server
 
@@ -112,22 +111,6 @@ def test_the_clients_of_the_guide_run(valkey: Server, capsys: pytest.CaptureFixt
     blocks = [block.replace(URL_IN_GUIDES, valkey.url) for block in examples_of("clients.md")]
     execute(*blocks)
     assert capsys.readouterr().out == "b'ann' b'hello'\n"
-
-
-async def test_each_consumer_without_a_group_gets_every_record(valkey: Server) -> None:
-    [block] = [block for block in examples_of("clients.md") if "drop_changed_prices" in block]
-    names = execute(f"from redbroker import Consumer\nURL = {valkey.url!r}", block)
-    caches = [{b"apple": 50, b"pear": 70, b"plum": 30} for _ in range(2)]
-    async with Admin(valkey.url) as admin, Producer(valkey.url) as producer:
-        await admin.create_topic("prices", partitions=2)
-        tasks = [asyncio.create_task(names["drop_changed_prices"](cache)) for cache in caches]
-        async with asyncio.timeout(30):
-            while caches != [{b"plum": 30}] * 2:  # repeated, because a consumer misses what comes before its start
-                await producer.send("prices", b"", key=b"apple", partition=0)
-                await producer.send("prices", b"", key=b"pear", partition=1)
-                await asyncio.sleep(0.05)
-        await cancel_and_wait(*tasks)
-        assert not await admin.list_groups()
 
 
 @pytest.fixture

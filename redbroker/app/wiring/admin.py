@@ -21,10 +21,12 @@ class Admin(CoreAdmin):
             await admin.configs("orders")  # {"retention.bytes": …, "retention.ms": …}
             for partition in (await admin.describe_topic("orders")).partitions:
                 print(partition.start, partition.end)
+            await admin.erase_key("orders", "ann")
             await admin.trim({TopicPartition("orders", 0): "end"})  # deletes all present records
             await admin.list_topics(), await admin.list_groups(), await admin.describe_cluster()
 
             await admin.seek("billing", {TopicPartition("orders", 0): "start"})
+            await admin.wait_for_group("billing", timeout_s="30m")
             print((await admin.describe_group("billing")).lag_records, await admin.offsets("billing"))
             await admin.delete_group("billing")
             await admin.delete_topic("orders")

@@ -37,7 +37,7 @@ CHANGE_NOTHING = {
     "group list", "lag", "memory", "mirror status", "queue describe", "queue jobs", "queue list", "quota list", "size",
     "streams describe", "streams list", "tier check", "tier status", "topic describe", "topic list",
     "transaction describe", "transaction list", "user list", "version", "voter", "worker", "asyncapi", "trace",
-    "services", "check",
+    "services", "check", "group wait",
     "outbox discard", "outbox list", "outbox move", "outbox retry",  # they change only the database of a service
 }  # fmt: skip
 IN_OTHER_TESTS = {
@@ -50,6 +50,7 @@ IN_OTHER_TESTS = {
     "group try-now",  # tests/admin/test_key_requests.py
     "group rerun",  # tests/admin/dead_letters/test_reruns.py
     "group resend-skipped",  # tests/admin/skipped_events/test_resending.py
+    "topic erase",  # tests/cli/test_erase.py
     "queue delete", "queue empty",  # tests/admin/test_effects.py
     "queue pause", "queue resume", "queue run",  # tests/features/jobs/admin/test_queues.py
     "cluster pause-failover", "cluster resume-failover",  # tests/features/quorum/test_failover_pause.py

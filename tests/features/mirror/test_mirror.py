@@ -335,7 +335,8 @@ async def test_an_erased_record_is_not_copied_again(
     async with following(here, running_kafka):
         await until(lambda: reaches(here, "orders", [2]))
         async with Admin(valkey.url) as admin:
-            assert "a mirror has copied orders" in (await admin.erase_key("orders", "annabel")).remaining[0]
+            erasure = await admin.erase_key("orders", "annabel")
+        assert "a mirror has copied orders" in " ".join(erasure.remaining)
     await append(b"carl")
     assert (await finish(valkey, running_kafka)).finished == {"orders"}
     assert [record.key for record in read_stored(valkey)["orders", 0].records] == [b"bob", b"carl"]
