@@ -1,4 +1,4 @@
-"""Processes with a broadcast handler cost Redis little, while they are idle and for each event.
+"""Many processes with a broadcast handler cost Redis little, and outlast a failover.
 
 For the figures of 500 apps, run `pytest tests/app/hosting/test_broadcasts.py -m long -s`.
 """
@@ -6,6 +6,7 @@ For the figures of 500 apps, run `pytest tests/app/hosting/test_broadcasts.py -m
 import asyncio
 import contextlib
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.engine.interface import require_redis
+from tests.support.clusters import a_sentinel
 from tests.support.repetitions import in_long
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
@@ -66,6 +68,27 @@ async def test_it_leaves_the_polls_and_duties_of_a_reader_to_others(valkey: Serv
         engine = require_redis(app.connection.engine)
         assert not engine.reads
         assert not engine.mover_duties.list_read()
+
+
+@pytest.mark.long
+async def test_many_apps_get_each_event_once_through_a_failover() -> None:
+    """So many share the sender's confirmations, and must go on in the leader epoch of the new master."""
+    count = 10
+    received: list[int] = []
+    with a_sentinel() as sentinels:
+        async with run_apps(sentinels.url, count, received) as [sender, *_]:
+
+            async def send_all() -> None:
+                for number in range(2_000):
+                    await sender.send("prices", number, partition=number % PARTITIONS)
+
+            sending = asyncio.create_task(send_all())
+            await until(lambda: len(received) >= 200 * count)
+            await asyncio.to_thread(sentinels.kill_master)
+            with Server("--replicaof", "127.0.0.1", str(sentinels.replica.port)):  # sends need a replica again
+                await sending
+                await until(lambda: len(received) >= 2_000 * count)
+    assert Counter(received) == dict.fromkeys(range(2_000), count)
 
 
 @pytest.mark.timeout(900)
