@@ -20,6 +20,8 @@ DESELECTED = (
     # These would check that today's classes are documented completely, so each new method would fail them.
     "tests/manual/test_sdk_page.py::test_the_example_of_a_class_uses_all_its_methods_and_runs",
     "tests/manual/test_streams_page.py::test_the_reference_is_complete",
+    # This compares today's docstrings with the release's reference, and runs no program.
+    "tests/manual/test_sdk_page.py::test_the_reference_keeps_the_indentation_of_an_example",
     # This needs Apache Kafka. The case `worker` runs the same block.
     "tests/manual/test_apache_kafka_page.py::test_the_service_of_the_page_handles_an_order[kafka]",
     # This needs Redis 8.4.
@@ -52,8 +54,6 @@ EDITS = {
         '    valkey.command("CONFIG", "SET", "appendonly", "yes")\n'
         '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")'
     ),
-    # It compares today's docstring with the release's reference, and runs no program.
-    "[redbroker.Consumer, redbroker.Admin], ids=": "[redbroker.Admin], ids=",
     # Inner names that have changed.
     "from redbroker.app.earlier_attributes import ATTRIBUTES": "ATTRIBUTES = {}",
     "from redbroker.django_tasks.framework import tasks": "from django import tasks",
