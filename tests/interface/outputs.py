@@ -43,8 +43,6 @@ dlq resend Dead --all --yes
 doctor
 group list
 group describe Billing
-group seek New --to start -t Orders --yes
-group delete New --yes
 lag
 produce Orders --file {file}
 queue list
@@ -70,8 +68,10 @@ topic describe Copy-1
 topic config Copy-1
 topic add-partitions Copy-1 --to 5
 topic copy Orders Copy-2
+group seek New --to start -t Orders --yes
 topic erase Orders --key ann --dry-run
 topic erase Orders --key ann --yes
+group delete New --yes
 topic trim Orders --before end --yes
 topic delete Copy-1 Copy-2 --yes
 queue empty Mails --yes
