@@ -56,6 +56,11 @@ def format_time(time_ms: int | None) -> str:
         return str(time_ms)
 
 
+def cut_text(text: str, length: int) -> str:
+    """Return at most `length` characters of a text, and `…` if it has more."""
+    return text if len(text) <= length else text[:length] + "…"
+
+
 def mark_line_breaks(name: str) -> Markup:
     """Escape a name, and let the browser break a long one after `.` and `_`, where it would see only one word."""
     words = re.split(r"(?<=[._])", name) if len(name) > UNBROKEN_NAME_LENGTH else [name]
@@ -82,6 +87,7 @@ TEMPLATES.globals["Permission"] = Permission
 TEMPLATES.globals["summarize_topic"] = summarize_topic
 TEMPLATES.filters.update(
     continue_message=continue_message,
+    cut=cut_text,
     size=format_size,
     age=format_duration,
     counted=format_count,

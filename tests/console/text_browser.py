@@ -22,6 +22,10 @@ class Form:
     attributes: Attributes
     values: dict[str, str | None] = field(default_factory=dict)
     buttons: dict[str, Attributes] = field(default_factory=dict)
+    typed: list[str] = field(default_factory=list)
+    """The names of the fields in which a person can type."""
+    choices: list[tuple[str, str]] = field(default_factory=list)
+    """The name and the value of each option of its lists."""
 
 
 class Page(HTMLParser):
@@ -30,6 +34,7 @@ class Page(HTMLParser):
     def __init__(self, markup: str) -> None:
         super().__init__()
         self.links: dict[str, str] = {}
+        self.targets: list[str] = []
         self.forms: list[Form] = []
         self._attributes: dict[str, Attributes] = {}
         self._texts: dict[str, str] = {}
@@ -37,12 +42,17 @@ class Page(HTMLParser):
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         attributes = {name: value or "" for name, value in attrs}
+        if tag in ("input", "textarea") and attributes.get("type") not in ("hidden", "checkbox", "radio"):
+            self.forms[-1].typed.append(attributes["name"])
         if tag == "form":
             self.forms.append(Form(attributes))
         elif tag == "input" and attributes.get("type") == "checkbox":
             self.forms[-1].values[attributes["name"]] = (
                 attributes.get("value", "on") if "checked" in attributes else None
             )
+        elif tag == "input" and attributes.get("type") == "radio":
+            if "checked" in attributes or attributes["name"] not in self.forms[-1].values:
+                self.forms[-1].values[attributes["name"]] = attributes["value"] if "checked" in attributes else None
         elif tag == "input":
             self.forms[-1].values[attributes["name"]] = attributes.get("value", "")
         elif tag in ("a", "button", "option", "select", "textarea"):
@@ -59,13 +69,15 @@ class Page(HTMLParser):
         text = self._texts.pop(tag)
         attributes = self._attributes[tag]
         if tag == "a":
-            self.links[attributes.get("aria-label", plain(text))] = attributes["href"]
+            self.links[attributes.get("aria-label", plain(text))] = attributes.get("href", "")
+            self.targets.append(attributes.get("href", ""))
         elif tag == "button" and self.forms:
             self.forms[-1].buttons.setdefault(plain(text), attributes)
         elif tag == "textarea":
             self.forms[-1].values[attributes["name"]] = text.removeprefix("\n")
         elif tag == "option":
             name = self._attributes["select"]["name"]
+            self.forms[-1].choices.append((name, attributes.get("value", text)))
             if "selected" in attributes or name not in self.forms[-1].values:
                 self.forms[-1].values[name] = attributes.get("value", text)
 

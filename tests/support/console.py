@@ -13,7 +13,8 @@ from unittest import mock
 
 import httpx
 
-from redbroker import Connection
+from redbroker import Connection, Consumer
+from redbroker.base.errors import value_or_raise
 from redbroker.console.access import build_user_headers
 from redbroker.console.history import History
 from redbroker.console.hosting import serving
@@ -115,6 +116,26 @@ def running_console(storage: str, *, may_change: bool = True, secret: str = "", 
         loop.call_soon_threadsafe(task.cancel)
         thread.join(20)
         listener.close()
+
+
+def read_topic(site: Site, topic: str) -> list[Any]:
+    """Return all records of a topic with one partition, as a consumer receives them."""
+
+    async def read(connection: Connection) -> list[Any]:
+        await connection.engine.topics.reload()
+        [bounds] = await connection.engine.log.bounds([(connection.engine.topics.all()[topic], 0)])
+        log = value_or_raise(bounds)
+        records: list[Any] = []
+        if log.log_start_offset == log.high_watermark:
+            return records
+        async with Consumer(topic, storage=connection, auto_offset_reset="earliest") as consumer:
+            async for record in consumer:
+                records.append(record)
+                if record.offset + 1 == log.high_watermark:
+                    break
+        return records
+
+    return site.run(read)
 
 
 def as_alice(site: Site, method: str, path: str, fields: Mapping[str, str] | None = None) -> httpx.Response:

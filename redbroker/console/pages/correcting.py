@@ -1,6 +1,8 @@
 """The form in which a user corrects the value of a dead letter."""
 
 import base64
+import hashlib
+import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.checking.known_readers import load_receivers
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from redbroker.admin.dead_letters.letters import DeadLetter
 
 EDITABLE_BYTES = 256 * 1024
-CORRECTION_FIELDS = ("value", "value_as", "breaks", "unchecked")
+CORRECTION_FIELDS = ("value", "unedited", "value_as", "breaks", "unchecked")
 HINTS = {
     "json": "The value must be JSON.",
     "text": "The value must be text.",
@@ -34,6 +36,8 @@ class CorrectionForm(NamedTuple):
 
     text: str
     hint: str
+    unedited: str
+    """The digest of the value as the form has shown it first."""
     is_base64: bool = False
     has_crlf: bool = False
     is_unchecked: bool = False
@@ -53,10 +57,11 @@ async def build_correction_form(
     hint = HINTS[value_format.kind]
     if value_format.original_kind:
         hint += f" Or it can be {value_format.original_kind}, like the original."
-    if rejected is not None:
+    if rejected is not None and "value" in rejected:
         return CorrectionForm(
             rejected["value"].replace("\r\n", "\n"),
             hint,
+            unedited=rejected.get("unedited", ""),
             is_base64=rejected.get("value_as") == "base64",
             has_crlf=rejected.get("breaks") == "crlf",
             is_unchecked="unchecked" in rejected,
@@ -64,13 +69,30 @@ async def build_correction_form(
     if decoded := get_console(request).schemas.decode(dead_letter.record, "value"):
         value = decoded.json
     elif value_format.kind == "binary" or not is_text(value):
-        return CorrectionForm(base64.b64encode(value).decode(), hint, is_base64=True)
+        text = base64.b64encode(value).decode()
+        return CorrectionForm(text, hint, _digest(text, is_base64=True), is_base64=True)
     text = value.decode()
     if value_format.kind != "text" and display_bytes(value).kind == "json":
         indented_text = indent_json(text)
         if len(indented_text) <= TEXT_CHARS:  # longer output is cut, and must not be edited and sent
             text = indented_text
-    return CorrectionForm(text, hint, has_crlf="\r\n" in text)
+    return CorrectionForm(text, hint, _digest(text, is_base64=False), has_crlf="\r\n" in text)
+
+
+def is_edited(form: Mapping[str, str]) -> bool:
+    """Return whether a form has another value than it was shown with.
+
+    If not, the original bytes must be sent, because the form shows them indented, decoded, or with other line ends.
+    """
+    if "value" not in form:
+        return False
+    return form.get("unedited") != _digest(form["value"], is_base64=form.get("value_as") == "base64")
+
+
+def _digest(text: str, *, is_base64: bool) -> str:
+    """Return a digest of the content of the form that does not change if a browser changes its line ends."""
+    lines = re.split(r"\r\n?|\n", text)
+    return hashlib.sha256(repr((lines, is_base64)).encode()).hexdigest()
 
 
 async def parse_correction(request: Request, dead_letter: DeadLetter, form: Mapping[str, str]) -> bytes:
@@ -94,7 +116,7 @@ async def parse_correction(request: Request, dead_letter: DeadLetter, form: Mapp
             is_checked=is_checked,
         )
         if is_checked:
-            only_failed_group = "only_failed_group" in form
+            only_failed_group = bool(form.get("only_failed_group"))
             readers = await load_receivers(PreviewCluster(request), dead_letter, only_failed_group=only_failed_group)
             require_decodable(readers, dead_letter.record, value)
     except UnreadableValueError as error:

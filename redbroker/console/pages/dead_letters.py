@@ -247,6 +247,7 @@ async def render_dead_letter(
         trace_url=build_key_trace_url(key),
         value=console.decode_for_display(dead_letter.record, "value"),
         fault=fault,
+        has_chosen_topic=rejected is not None and not rejected.get("only_failed_group"),
         correction=await build_correction_form(request, dead_letter, rejected) if may_change else None,
         headers=[(name, display_bytes(value)) for name, value in dead_letter.headers[:HEADERS_MAX]],
         may_resend=may_change and user.allows(Permission.WRITE_TOPIC, origin.topic),

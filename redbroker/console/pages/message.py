@@ -136,12 +136,13 @@ async def _find_neighbour_offset(
 async def download(request: Request) -> Response:
     """Return the exact bytes of a part of a message as a file: `…/key`, `…/value` or `…/header/NUMBER`.
 
-    Browsers save them and never show them, so foreign HTML cannot run.
+    Browsers save them and never show them, so foreign HTML cannot run. With `?decoded=1`, a key or value that has a
+    schema comes as its page shows it.
     """
-    engine = get_console(request).engine
+    console = get_console(request)
     topic = await load_topic(request, Permission.READ_TOPIC)
     partition, offset = get_partition_and_offset(request)
-    message_or_reason = await read_message(engine, topic, partition, offset)
+    message_or_reason = await read_message(console.engine, topic, partition, offset)
     if isinstance(message_or_reason, str):
         raise HTTPException(404, message_or_reason)
     record = message_or_reason.record
@@ -151,6 +152,9 @@ async def download(request: Request) -> Response:
     parts = {"key": [record.key], "value": [record.value], "header": [value for _, value in record.headers]}
     candidates = parts.get(part, [])
     data = candidates[index] if index < len(candidates) else None
+    if "decoded" in request.query_params and part in ("key", "value"):
+        await console.load_schemas([record])
+        data = console.decode_for_display(record, part).data
     if data is None:
         raise HTTPException(404, "There are no bytes to download.")
     headers = {

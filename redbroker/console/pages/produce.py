@@ -1,8 +1,8 @@
 """Sends a message that a person has written, or an existing one again."""
 
+import json
 import re
 from base64 import b64decode, b64encode
-from binascii import Error as Base64Error
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -42,6 +42,7 @@ EMPTY_FORM = {
 UNCHECKED_ADVICE = 'Nothing was sent. To send it anyway, select "Send it unchecked".'
 
 HEADERS_MAX = 1_000
+HEADER_LINE = re.compile(r'\s*(?:(?P<quoted>"(?:[^"\\]|\\.)*")(?=:|$)|(?P<plain>[^:]*))(?P<colons>:?:?) ?(?P<value>.*)')
 
 
 async def produce(request: Request) -> Response:
@@ -144,7 +145,7 @@ def parse_bytes(field_value: str, input_format: str, field_name: str) -> bytes:
     if input_format == "base64":
         try:
             return b64decode("".join(field_value.split()), validate=True)
-        except Base64Error as error:
+        except ValueError as error:
             raise UsageError(f"The {field_name} is not Base64: {error}.") from None
     if input_format == "json":
         try:
@@ -157,22 +158,35 @@ def parse_bytes(field_value: str, input_format: str, field_name: str) -> bytes:
 def parse_headers(field_value: str) -> list[tuple[str, bytes | None]]:
     """Parse record headers from a form field with one header per line. Raise `UsageError` if a line is invalid.
 
-    `name: text` has a text value, `name:: dGV4dA==` a Base64 value, and `name` alone a null value.
+    `name: text` has a text value, `name:: dGV4dA==` a Base64 value, and `name` alone a null value. A name can
+    be a JSON string, such as `"a:b"`.
     """
     lines = [line for line in field_value.splitlines() if line.strip()]
     if len(lines) > HEADERS_MAX:
         raise UsageError(f"The message has more than {HEADERS_MAX:,} headers.")
-    headers: list[tuple[str, bytes | None]] = []
-    for line in lines:
-        match = re.fullmatch(r"([^:]*)(:?:?) ?(.*)", line, re.DOTALL)
-        assert match is not None  # each part is optional
-        name, colons, value = match.groups()
-        if not name.strip():
-            raise UsageError(f"This header has no name: {line}")
-        input_format = "base64" if colons == "::" else "text"
-        data = parse_bytes(value, input_format, f"header {name}") if colons else None
-        headers.append((name.strip(), data))
-    return headers
+    return [_parse_header(line) for line in lines]
+
+
+def _parse_header(line: str) -> tuple[str, bytes | None]:
+    match = HEADER_LINE.fullmatch(line)
+    assert match is not None  # each part is optional
+    if match["quoted"]:
+        name = orjson.loads(parse_bytes(match["quoted"], "json", f"header name {match['quoted']}"))
+    elif not (name := match["plain"].strip()):
+        raise UsageError(f"This header has no name: {line}")
+    if not match["colons"]:
+        return name, None
+    input_format = "base64" if match["colons"] == "::" else "text"
+    return name, parse_bytes(match["value"], input_format, f"header {name}")
+
+
+def _format_header(name: str, data: bytes | None) -> str:
+    """Return the line from which `parse_headers` reads exactly this header."""
+    if not name.isprintable() or not re.fullmatch(r'[^:" ]+', name):
+        name = json.dumps(name, ensure_ascii=not name.isprintable())
+    text, input_format = _format_for_editing(data, one_line=True)
+    colons = {"null": "", "base64": ":: ", "text": ": "}[input_format]
+    return f"{name}{colons}{text}"
 
 
 async def _load_initial_fields(request: Request, topic: Topic) -> dict[str, Any]:
@@ -193,18 +207,12 @@ def _fill_form(record: Record) -> dict[str, str]:
     value, value_as = _format_for_editing(record.value)
     if display_bytes(record.value).kind == "json" and value_as == "text":
         value_as = "json"  # the edited value is then validated, so a typing error cannot break its consumers
-    lines = []
-    for name, data in record.headers:
-        text, input_format = _format_for_editing(data, one_line=True)
-        # Write the line as `parse_headers` reads it.
-        colons = {"null": "", "base64": ":: "}.get(input_format, ": ")
-        lines.append(f"{name}{colons}{text}")
     return EMPTY_FORM | {
         "key": key,
         "key_as": "text" if record.key is None else key_as,
         "value": value,
         "value_as": value_as,
-        "headers": "\n".join(lines),
+        "headers": "\n".join(_format_header(name, data) for name, data in record.headers),
     }
 
 

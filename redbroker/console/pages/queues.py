@@ -35,12 +35,13 @@ ROWS_MAX = 100
 JOB_PAGE_BYTES = 4 << 20
 """A page of jobs ends early after so many bytes, because it shows only the beginning of each."""
 RESULT_MESSAGES = {
-    "cancel": "It is cancelled. A function that runs in a thread goes on until it asks, or its process stops.",
+    "cancel": "It is cancelled.",
     "run": "The job starts as soon as a process and the limits have room for it, unless the queue is paused.",
     "retry": "They start as soon as a process and the limits have room, unless the queue is paused.",
     "pause": "The queue is paused. Jobs that run now will finish.",
     "resume": "The queue continues.",
 }
+CANCELLED_WHILE_RUNNING = "It is cancelled. A function in a thread goes on until it asks, or its process stops."
 
 
 async def show_queues(request: Request) -> Response:
@@ -104,7 +105,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
         "state": state,
         "states": STATES,
         "refused": refused,
-        "done": RESULT_MESSAGES | {"retry": _describe_retries(request)},
+        "done": _describe_results(request, state),
         "dlq": engine.topics.configs.get_dead_letter_topic(name),
         "may_read_jobs": all(user.allows(Permission.READ_TOPIC, topic) for topic in topics),
         "may": is_allowed,
@@ -163,6 +164,14 @@ async def change_queue(request: Request) -> Response:
     parameters = {key: query[key] for key in ("state", "after") if query.get(key)}
     parameters["result"] = change_name
     return RedirectResponse(f"/queues/{name}?{urlencode(parameters | counts)}", 303)
+
+
+def _describe_results(request: Request, state: str) -> dict[str, str]:
+    """Return what the page of the jobs in a state says after each kind of change."""
+    results = RESULT_MESSAGES | {"retry": _describe_retries(request)}
+    if state == "running":
+        results["cancel"] = CANCELLED_WHILE_RUNNING
+    return results
 
 
 def _describe_retries(request: Request) -> str:

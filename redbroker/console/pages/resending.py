@@ -24,7 +24,7 @@ from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.forms import read_form
-from redbroker.console.pages.correcting import CORRECTION_FIELDS, parse_correction
+from redbroker.console.pages.correcting import CORRECTION_FIELDS, is_edited, parse_correction
 from redbroker.console.pages.dead_letters import (
     format_offsets,
     parse_offsets,
@@ -111,6 +111,7 @@ async def resend_dead_letters(request: Request) -> Response:
     force                    does so also if that group then handles a message twice
     shown                    limits the targets to those that the preview has counted
     value                    replaces the value of a single dead letter
+    unedited                 the digest of the value that the form was shown with, which replaces nothing
     value_as                 `base64` if that value is given in Base64
     breaks                   `crlf` keeps the line ends that the browser sends
     unchecked                sends that value without checking or encoding it
@@ -127,8 +128,18 @@ async def resend_dead_letters(request: Request) -> Response:
     if "value" in form and len(selected_offsets) != 1:
         raise UsageError(NO_DEAD_LETTER)
     try:
-        corrected = await _parse_corrected_value(request, topic, selected_offsets, form)
+        selection = Selection(
+            frozenset(selected_offsets),
+            cause=form.get("cause", ""),
+            corrected=await _parse_corrected_value(request, topic, selected_offsets, form),
+            only_failed_group=bool(form.get("only_failed_group")),
+        )
+        new_notes = (
+            [] if "first" in form else await _check_selection(request, topic, selection, is_forced="force" in form)
+        )
     except UsageError as error:
+        if "value" not in form:
+            raise
         [(partition, offset)] = selected_offsets
         return await render_dead_letter(request, topic, partition, offset, fault=str(error), rejected=form)
     starts, ends = await resolve_remaining_span(console, topic, form, selected_offsets)
@@ -136,7 +147,7 @@ async def resend_dead_letters(request: Request) -> Response:
     skipped_by_reason = parse_counts(form.get("left", ""))
     sent_by_group = parse_counts(form.get("groups", ""))
     merged = parse_counts(form.get("merged", ""))
-    notes = parse_counts(form.get("notes", ""))
+    notes = parse_counts(form.get("notes", "")) + Counter(new_notes)
     shown_targets = parse_counts(form.get("shown", ""))
     explain_forbidden = await _build_refusal(request, topic)
 
@@ -146,14 +157,6 @@ async def resend_dead_letters(request: Request) -> Response:
             return reason
         return explain_not_shown(shown_targets, target) if "shown" in form else ""
 
-    selection = Selection(
-        frozenset(selected_offsets),
-        cause=form.get("cause", ""),
-        corrected=corrected,
-        only_failed_group="only_failed_group" in form,
-    )
-    if "first" not in form:
-        notes.update(await _check_selection(request, topic, selection, is_forced="force" in form))
     busy_reason = ""
     next_offsets = dict(starts)
     try:
@@ -275,8 +278,8 @@ async def _build_queue_refusal(console: Console, topic: Topic) -> Callable[[str]
 async def _parse_corrected_value(
     request: Request, topic: Topic, positions: set[tuple[int, int]], form: Mapping[str, str]
 ) -> bytes | None:
-    """Return the corrected value, or None if the form has none or its dead letter is gone. `UsageError` if invalid."""
-    if "value" not in form:
+    """Return the corrected value, or None if it is unedited or its dead letter is gone. `UsageError` if invalid."""
+    if not is_edited(form):
         return None
     cluster = get_console(request).cluster
     span = await resolve_span(cluster, topic, positions)

@@ -39,18 +39,29 @@ function moveFocus(step) {
   links[nextIndex]?.focus();
 }
 
-// <button data-copy="ID"> copies the text of the element with this id.
+// <button data-copy="ID"> copies the text of the element with this id. If that is cut, `data-url` has all of it.
 document.addEventListener("click", async (event) => {
   const button = event.target.closest("[data-copy]");
   if (!button) return;
-  const text = document.getElementById(button.dataset.copy).textContent;
-  try {
-    await navigator.clipboard.writeText(text);
+  try {  // Safari allows no wait between the click and this call, so it gets a promise
+    await navigator.clipboard.write([new ClipboardItem({ "text/plain": loadText(button) })]);
     showNotice("Copied.", "good");
   } catch {  // without HTTPS, browsers allow it only on this machine
-    showNotice("The browser does not allow copying on this page. Select the text instead.");
+    if (button.dataset.url) showNotice("Nothing was copied. Use the download instead.");
+    else showNotice("The browser does not allow copying on this page. Select the text instead.");
   }
 });
+
+async function loadText({ dataset }) {
+  const type = "text/plain";
+  if (!dataset.url) return new Blob([document.getElementById(dataset.copy).textContent], { type });
+  const response = await fetch(dataset.url);
+  if (!response.ok) throw new Error(response.statusText);
+  return new Blob([await response.text()], { type });
+}
+
+// A part of a page can come from another page, whose title htmx would take over.
+document.addEventListener("htmx:after:swap", (event) => { event.detail.ctx.title = null; });
 
 // If a part of a page cannot be renewed, keep the old one and say so.
 document.addEventListener("htmx:before:swap", (event) => {

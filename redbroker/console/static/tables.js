@@ -34,6 +34,8 @@ function fold(table) {
 
 htmx.config.morphIgnore.push("data-folded");  // and all attributes that begin so
 foldTables();
+// The browser has scrolled to this field before the tables above it became longer.
+document.querySelector("[autofocus]")?.scrollIntoView({ block: "center" });
 document.addEventListener("htmx:after:swap", foldTables);
 document.addEventListener("toggle", foldTables, true);  // of <details>
 window.addEventListener("resize", foldTables);

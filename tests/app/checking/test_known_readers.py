@@ -239,12 +239,12 @@ def test_a_correction_must_fit_the_groups_that_get_it(services: Services) -> Non
     assert services.run("dlq retry dead 0:0 --yes --value", GOOD).code == 0
     with running_console(services.url) as site:
         browser = TextBrowser(site, "/dead-letters/dead/0/1")
-        browser.submit("Send this value to only billing", value='{"cent": 1}')
+        browser.submit("Send", value='{"cent": 1}')
         assert REFUSAL in browser.text
-        assert browser.find_form("Resend with this value").values["value"] == '{"cent": 1}'
-        browser.submit("Resend with this value", value=GOOD)
+        assert browser.find_form("Send").values["value"] == '{"cent": 1}'
+        browser.submit("Send", value=GOOD, only_failed_group="")
         assert "The group audit" in browser.text
-        browser.submit("Resend with this value", unchecked="on")
+        browser.submit("Send", unchecked="on")
         assert "1 dead letter resent" in browser.text
 
 

@@ -83,7 +83,7 @@ def test_links_lead_to_the_cause_and_the_form_resends_a_corrected_letter(site: S
     browser.open("/dead-letters/orders.dlq/1/3")
     assert "address = <addresses>[order]" in browser.text
     assert 'href="/topics/orders/messages/0/7"' in browser.response.text
-    button = "Resend with this value"
+    button = "Send"
     assert browser.find_form(button).values["value"] == '{\n  "order": 7,\n  "total": 1.10\n}'
     browser.submit(button, value='{"customer": "ann}')
     assert "The value is not JSON" in browser.text
@@ -110,15 +110,14 @@ def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site:
     tab.locator("#dead-letters tbody a").first.click()
     assert "address = <addresses>[order]" in tab.locator("pre").first.inner_text()
     assert tab.get_by_role("link", name="orders:0:7").get_attribute("href") == "/topics/orders/messages/0/7"
-    tab.get_by_text("Correct the value first").click()
     assert tab.get_by_label("Value").input_value() == '{\n  "order": 7,\n  "total": 1.10\n}'
     tab.get_by_label("Value").fill('{\n"order": 7, "customer": "ann}')
-    tab.get_by_role("button", name="Resend with this value").click()
+    tab.get_by_role("button", name="Send", exact=True).click()
     assert "The value is not JSON" in tab.get_by_role("alert").inner_text()
     assert site.run(orders) == []
     assert tab.get_by_label("Value").input_value() == '{\n"order": 7, "customer": "ann}'
     tab.get_by_label("Value").fill('{\n"order": 7, "customer": "ann"}')
-    tab.get_by_role("button", name="Resend with this value").click()
+    tab.get_by_role("button", name="Send", exact=True).click()
     assert tab.locator("h1").inner_text() == "1 dead letter resent"
     tab.reload()  # the browser sends the form again
     assert tab.locator("h1").inner_text() == "0 dead letters resent"

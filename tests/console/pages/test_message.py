@@ -1,5 +1,7 @@
 """The page of one message: its neighbours, why there is none, and a safe download."""
 
+from typing import Any
+
 import pytest
 
 from redbroker import Admin, Connection, Producer
@@ -68,3 +70,29 @@ def test_a_message_with_very_many_headers_has_a_page(site: Site) -> None:
     response = site.get("/topics/orders/messages/0/0")
     assert "99,500 more headers" in response.text
     assert len(response.text) < 200_000
+
+
+@pytest.mark.slow
+def test_copy_takes_the_whole_value_and_a_cut_header_says_so(site: Site, tab: Any) -> None:
+    value = "ö" * 300_000 + "end"
+
+    async def send(connection: Connection) -> None:
+        await connection.engine.topics.create("long", 1)
+        async with Producer(connection) as producer:
+            await producer.send("long", value.encode(), key=b"k", headers={"long": "x" * 2_001, "short": "x" * 2_000})
+
+    def copy(part: str) -> str:
+        tab.evaluate("document.getElementById('notices').replaceChildren()")
+        tab.locator(f"[data-copy^={part}]").click()
+        tab.get_by_text("Copied.").wait_for()
+        return str(tab.evaluate("navigator.clipboard.readText()"))
+
+    site.run(send)
+    tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    tab.goto("/topics/long/messages/0/0")
+    assert [copy("key"), len(copy("value"))] == ["k", len(value)]
+    assert ["Only the beginning" in row for row in tab.locator("tbody tr").all_inner_texts()] == [True, False]
+    tab.goto("/topics/long")
+    tab.get_by_label("Contents of 0:0").click()
+    is_whole = copy("value") == value
+    assert is_whole

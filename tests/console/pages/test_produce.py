@@ -12,7 +12,7 @@ from redbroker.console.pages.message import read_message
 from redbroker.console.pages.produce import parse_bytes, parse_headers
 from redbroker.wire.record_set import Record
 from tests.console.text_browser import TextBrowser
-from tests.support.console import Site
+from tests.support.console import Site, read_topic
 from tests.support.waiting import until
 
 ODD = Record(0, 0, b"two\nlines", b"\x00\r\n\xfe", [("trace", b"\xff"), ("none", None), ("text", b"a: b\nc")])
@@ -145,3 +145,22 @@ def test_wrong_headers_are_explained(text: str, sentence: str) -> None:
 
 def test_browsers_do_not_change_the_ends_of_lines() -> None:
     assert parse_bytes("a\r\nb", "text", "value") == b"a\nb"
+
+
+@pytest.mark.slow
+def test_headers_survive_editing_exactly(site: Site, tab: Any) -> None:
+    names = ["a:b", "a::", " a ", "", '"a"', "a\\", "a\nb", "a\u2028b", "\x00", "Köln", "twice", "twice"]
+    headers = [(name, value) for name in names for value in (b" x: ", b":", b"", None)]
+
+    async def send(connection: Connection) -> None:
+        await connection.engine.topics.create("notes", 1)
+        async with Producer(connection) as producer:
+            await producer.send("notes", b"a", headers=headers)
+
+    site.run(send)
+    tab.goto("/topics/notes/produce?copy=0:0")
+    tab.get_by_label("Value", exact=True).fill("b")
+    tab.get_by_role("button", name="Send").click()
+    tab.get_by_text("This message is stored.").wait_for()
+    _, edited = read_topic(site, "notes")
+    assert (edited.value, list(edited.headers)) == (b"b", headers)

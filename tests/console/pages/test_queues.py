@@ -91,6 +91,8 @@ def test_the_forms_run_and_cancel_jobs_and_pause_the_queue(site: Site) -> None:
     assert stale
     browser.submit("Yes, cancel it")
     assert "It is cancelled." in browser.text
+    assert "thread" not in browser.text
+    assert "thread" in TextBrowser(site, "/queues/shop?state=running&result=cancel").text
     browser.submit("Resume")
     assert "The queue continues." in browser.text
     browser.open("/queues/shop?state=waiting")

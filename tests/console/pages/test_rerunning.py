@@ -11,7 +11,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.security.acls import Operation, ResourceType
-from tests.console.text_browser import Page, TextBrowser
+from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 from tests.support.waiting import until
@@ -90,11 +90,10 @@ def test_one_letter_goes_back_to_its_group_also_with_a_corrected_value(site: Sit
     for offset in (0, 1):
         browser = TextBrowser(site, f"{PAGE}/0/{offset}")
         if "billing is broken" in browser.text:
-            [form] = [form for form in Page(browser.response.text).forms if "Resend to orders" in form.buttons]
-            assert next(iter(form.buttons)) == "Send back to only billing"
-            browser.submit("Send back to only billing")
+            assert "Send back to only billing" in browser.text
+            browser.submit("Send")
         else:
-            browser.submit("Send this value to only shipping", value="second")
+            browser.submit("Send", value="second")
     assert shop.count_calls() == [2, 1, 1]
     assert [group for group, order in shop.calls if order == "second"] == ["shipping"]
 
@@ -122,7 +121,7 @@ def test_a_rerun_shows_the_state_and_repeats_no_repair_unasked(site: Site) -> No
     assert all(part in browser.text for part in ("ann", "first"))
     assert "Run again for billing" not in browser.text
     browser.follow("Repair…")
-    browser.submit("Send back to only billing")
+    browser.submit("Send")
     assert "1 dead letter sent to the group billing" in browser.text
     browser.follow("Trace this key")
     assert browser.path == "/trace"
@@ -147,12 +146,12 @@ def test_a_dead_letter_whose_record_is_on_its_way_is_sent_only_on_purpose(site: 
 
     site.run(send_again)
     [path] = [f"{PAGE}/0/{offset}" for offset in (0, 1) if "billing is broken" in site.text(f"{PAGE}/0/{offset}")]
-    for page, button in ((f"{PAGE}/resend", TO_GROUP), (path, "Send back to only billing")):
+    for page, button in ((f"{PAGE}/resend", TO_GROUP), (path, "Send")):
         browser = TextBrowser(site, page)
         assert "was sent to the group billing again" in browser.text
         browser.submit(button)
         assert "Nothing was sent" in browser.text
-    TextBrowser(site, path).submit("Send back to only billing", force="1")
+    TextBrowser(site, path).submit("Send", force="1")
     assert shop.count_calls() == [3, 1, 1]
 
 

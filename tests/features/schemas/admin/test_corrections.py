@@ -22,7 +22,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 
-BUTTON = "Resend with this value"
+BUTTON = "Send"
 GOOD = {"id": 1, "cents": 1}
 WRONG = {"id": 2, "cents": 0}
 FIXED = {"id": 2, "cents": 5}  # in Avro, this ends with the byte of a line end
@@ -118,8 +118,9 @@ class Shop:
         """Return the page with the error, or an empty string. None submits the form as it is."""
         with running_console(self.storage.url, schema_registry_url=self.registry.url) as site:
             browser = TextBrowser(site, "/dead-letters/dead/0/0")
+            fields["only_failed_group"] = ""
             if content is None:
-                browser.submit(BUTTON)
+                browser.submit(BUTTON, **fields)
             elif content.decode(errors="ignore").encode() == content and b"\0" not in content:
                 browser.submit(BUTTON, value=content.decode().replace("\n", "\r\n"), value_as=None, **fields)
             else:
