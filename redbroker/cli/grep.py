@@ -8,6 +8,7 @@ import re
 import signal
 from typing import TYPE_CHECKING
 
+from redbroker.admin.trace.words import BACKSLASH, unescape_json
 from redbroker.base.errors import UsageError
 from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 
@@ -46,18 +47,23 @@ class Grep:
     def __call__(self, record: Record) -> bool:
         """Return True if the regular expression matches the value, the key or a header value of the record.
 
-        This also notes its progress for `_check_speed`, which a timer calls to interrupt a search that is too slow.
+        Each is searched as it is stored, and after the escapes of JSON are decoded.
         """
-        for data in (record.value, record.key, *(value for _, value in record.headers)):
-            if data is not None:
-                string = bytes(data).decode(errors="replace")
-                self._is_searching = True
-                match = self._search(string)
-                self._is_searching = False
-                self._searched_chars += len(string)
-                if match:
+        for part in (record.value, record.key, *(value for _, value in record.headers)):
+            if part is not None:
+                data = bytes(part)
+                if self._is_in(data) or (BACKSLASH in data and self._is_in(unescape_json(data))):
                     return True
         return False
+
+    def _is_in(self, data: bytes) -> bool:
+        """Return whether the expression matches, and note the progress for `_check_speed`."""
+        string = data.decode(errors="replace")
+        self._is_searching = True
+        match = self._search(string)
+        self._is_searching = False
+        self._searched_chars += len(string)
+        return match is not None
 
     def _check_speed(self, *_: object) -> None:
         """Handle a tick of the timer. Raise `UsageError` after `TICKS_MAX` slow ticks in a row.

@@ -47,6 +47,25 @@ def unescape_json(data: bytes) -> bytes:
     return JSON_ESCAPES.sub(_decode_escapes, data)
 
 
+def spell_escapes(character: str) -> set[str]:
+    """Return how the escapes of a character can begin in JSON."""
+    digits = character.encode("utf-16-be", errors="surrogatepass")[:2].hex()
+    short_escape = r"\/" if character == "/" else encode_basestring(character)[1:-1]
+    return {short_escape, rf"\u{digits}", rf"\u{digits.upper()}"} - {character}
+
+
+def locate_in_escaped(data: bytes, position: int) -> int:
+    """Return where `data` has the byte at this position of `unescape_json(data)`, or the escapes that include it."""
+    for match in JSON_ESCAPES.finditer(data):
+        if position < match.start():
+            break
+        decoded_length = len(_decode_escapes(match))
+        if position < match.start() + decoded_length:
+            return match.start()
+        position += len(match[0]) - decoded_length
+    return position
+
+
 def _decode_escapes(match: re.Match[bytes]) -> bytes:
     characters: str = json.loads(f'"{match[0].decode()}"')
     return characters.encode(errors="surrogatepass")
@@ -58,9 +77,7 @@ def _choose_needles(text: str) -> set[bytes]:
     if longest_part == text or len(longest_part) >= NEEDLE_CHARS_MIN:
         return {longest_part.encode()}
     character = NEVER_ESCAPED.sub("", text)[0]
-    digits = character.encode("utf-16-be", errors="surrogatepass")[:2].hex()
-    short_escape = r"\/" if character == "/" else encode_basestring(character)[1:-1]
-    return {_encode(spelling) for spelling in (short_escape, character, rf"\u{digits}", rf"\u{digits.upper()}")}
+    return {_encode(spelling) for spelling in (character, *spell_escapes(character))}
 
 
 def _encode(text: str) -> bytes:

@@ -12,6 +12,7 @@ from typing import Any, Literal, get_args
 
 import re2
 
+from redbroker.admin.trace.words import BACKSLASH, NEVER_ESCAPED, locate_in_escaped, spell_escapes, unescape_json
 from redbroker.base.errors import UsageError
 from redbroker.wire.record_set import Record, to_varint
 
@@ -32,6 +33,8 @@ TOO_SLOW = "This regular expression is too slow; fix: use * or + in place of lar
 
 ASSERTION = re.compile(r"(\\[^bBAzQ]|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\])|\^|\$|\\[bBAz]", re.DOTALL)
 """Finds `^`, `$`, `\\b` and similar; the group has what only looks like them."""
+ANY_ESCAPE = r'\\["\\/bfnrtu]'
+"""Finds the start of each escape of JSON."""
 
 
 @dataclass(frozen=True)
@@ -61,8 +64,9 @@ EVERYTHING = Pattern(find=lambda data, start: start if start < len(data) else -1
 def build_pattern(search_term: str, kind: str = "text", *, ignore_case: bool = True) -> Pattern:
     """Return a pattern that finds a string or regular expression in keys, values, and names and values of headers.
 
-    With the kind `key`, it finds exactly this key. An empty search term matches all records. Raise `UsageError` if a
-    regular expression is wrong. It has the syntax of RE2, which needs linear time.
+    These are searched as they are stored, and after the escapes of JSON are decoded. With the kind `key`, it finds
+    exactly this key. An empty search term matches all records. Raise `UsageError` if a regular expression is wrong. It
+    has the syntax of RE2, which needs linear time.
     """
     if kind not in get_args(Kind):
         raise UsageError(f"by = {kind} is unknown; fix: use {', '.join(get_args(Kind))} or field")
@@ -78,26 +82,42 @@ def build_pattern(search_term: str, kind: str = "text", *, ignore_case: bool = T
         return Pattern(_compile_finder(re2.escape(stored_key), ignore_case=False), lambda record: record.key == key)
     expression = search_term if kind == "regex" else re2.escape(search_term)
     find = _compile_finder(expression, ignore_case)
+    find_candidate = _compile_filter(search_term, kind, ignore_case)
+
+    def is_in(data: bytes | None) -> bool:
+        if not data:
+            return False
+        return find(data, 0) >= 0 or (BACKSLASH in data and find(unescape_json(data), 0) >= 0)
 
     def matches(record: Record) -> bool:
         _, _, key, value, headers = record
-        if (value and find(value, 0) >= 0) or (key and find(key, 0) >= 0):
-            return True
-        return any(find(name.encode(), 0) >= 0 or (data and find(data, 0) >= 0) for name, data in headers)
+        return is_in(value) or is_in(key) or any(is_in(name.encode()) or is_in(data) for name, data in headers)
 
     def locate(data: bytes) -> int:
-        return find(data, 0)
+        position = find(data, 0)
+        if position < 0 and BACKSLASH in data:
+            return locate_in_escaped(data, find(unescape_json(data), 0))
+        return position
 
+    return Pattern(find_candidate, matches, locate)
+
+
+def _compile_filter(search_term: str, kind: str, ignore_case: bool) -> Callable[[bytes, int], int]:
+    """Return `Pattern.find` for a text or regular expression. It also stops at each escape that may hide a match."""
     if kind == "text":
-        return Pattern(find, matches, locate)
-    # The first function of a `Pattern` filters the raw bytes of a whole batch. There, assertions such as `^` or `\b` do
-    # not match at the borders of a key or value, so they are removed for it. That adds only false hits, which `matches`
-    # rejects.
-    if r"\Q" in expression:  # after \Q, `^` is a literal character that must not be removed, so filter nothing
-        return Pattern(EVERYTHING.find, matches, locate)
+        characters = NEVER_ESCAPED.sub("", search_term)
+        if ignore_case:
+            characters += characters.lower() + characters.upper()
+        escapes = {escape for character in characters for escape in spell_escapes(character)}
+        spellings = [re2.escape(search_term), *(f"(?i:{re2.escape(escape)})" for escape in sorted(escapes))]
+        return _compile_finder("|".join(spellings), ignore_case)
+    # In the raw bytes of a whole batch, assertions such as `^` or `\b` do not match at the borders of a key or value,
+    # so they are removed. That adds only false hits, which `Pattern.matches` rejects.
+    if r"\Q" in search_term:  # after \Q, `^` is a literal character that must not be removed, so filter nothing
+        return EVERYTHING.find
     # Group 1 is an escape or a character class, which stays. An assertion becomes an empty group.
-    without_assertions = ASSERTION.sub(lambda match: match[1] or "(?:)", expression)
-    return Pattern(_compile_finder(without_assertions, ignore_case), matches, locate)
+    without_assertions = ASSERTION.sub(lambda match: match[1] or "(?:)", search_term)
+    return _compile_finder(f"(?:{without_assertions})|{ANY_ESCAPE}", ignore_case)
 
 
 def _compile_finder(expression: str | bytes, ignore_case: bool) -> Callable[[bytes, int], int]:

@@ -1,11 +1,13 @@
 """A search misses no record: whatever matches a field also stops `find` in the bytes of its batch."""
 
+import json
 import random
+import re
 
 import pytest
 
 from redbroker.base.errors import UsageError
-from redbroker.console.search.matching import EVERYTHING, build_pattern
+from redbroker.console.search.matching import CHARS_MAX, EVERYTHING, build_pattern
 from redbroker.wire.record_set import Record, join_records
 
 RECORD = Record(0, 1000, "Zoë".encode(), b'{"code": "A-17",\n "n": 5}', [("trace", b"\xff\x00id"), ("empty", None)])
@@ -64,3 +66,46 @@ def test_an_expression_that_would_block_the_console_is_rejected() -> None:
         assert build_pattern(fast, "regex").find(letters, 0) == -1
     across_slices = b"x" * 3_000 + b"a" * 900 + b"c"
     assert build_pattern("a[ab]{850}c", "regex").find(across_slices, 0) >= 3_000
+
+
+ESCAPE_CASES = [
+    ("Köln", rb'"K\u00f6ln"', True),
+    ("Köln", rb'"K\u00F6ln"', True),
+    ("Köln", '"Köln"'.encode(), True),
+    ("a😀b", rb'"a\ud83d\uDE00b"', True),
+    ("a😀b", rb'"a\ud83d\ude01b"', False),
+    ("a/b", rb'"a\/b"', True),
+    ('say "hi"', rb'"say \"hi\""', True),
+    ("ö", rb'"K\\u00f6ln"', False),  # a backslash, and then u00f6
+    (r"K\u00f6ln", rb'"K\\u00f6ln"', True),
+    (r"K\u00f6ln", rb'"K\u00f6ln"', True),
+    (r"K\u00f6ln", '"Köln"'.encode(), False),
+]
+
+
+@pytest.mark.parametrize(("text", "value", "matches"), ESCAPE_CASES)
+def test_a_text_is_found_behind_the_escapes_of_json(text: str, value: bytes, matches: bool) -> None:
+    record = Record(0, 1000, None, value, [])
+    payload = bytes(join_records([record], 0)[0])
+    for pattern in (
+        build_pattern(text, ignore_case=False),
+        build_pattern(text.upper()),
+        build_pattern(re.escape(text), "regex"),
+    ):
+        assert pattern.matches(record) == matches
+        assert pattern.find(payload, 0) >= 0 or not matches
+
+
+def test_a_match_is_located_among_the_stored_bytes() -> None:
+    value = json.dumps(["😀ä" * 50, "Köln"]).encode()
+    assert build_pattern("Köln").locate(value) == value.index(b"K")
+    assert build_pattern("öln").locate(value) == value.index(b"K") + 1
+    assert build_pattern("Bonn").locate(value) == -1
+
+
+def test_the_longest_text_may_have_only_characters_that_can_be_escaped() -> None:
+    text = "".join(map(chr, range(0x400, 0x400 + CHARS_MAX)))
+    record = Record(0, 1000, None, json.dumps(text).encode(), [])
+    pattern = build_pattern(text)
+    assert pattern.matches(record)
+    assert pattern.find(bytes(join_records([record], 0)[0]), 0) >= 0
