@@ -14,7 +14,7 @@ from redbroker.admin.wording import format_size
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
-from redbroker.cli import copy, erase
+from redbroker.cli import copy, erase, topic_delayed
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.folding import FoldOption, describe_folded, should_fold
 from redbroker.cli.output import print_json, print_result, print_rows
@@ -420,3 +420,4 @@ def trim(
 
 
 app.command()(erase.erase)
+app.command()(topic_delayed.delayed)

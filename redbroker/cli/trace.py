@@ -54,7 +54,7 @@ def command(
         search = await open_search(cluster, query, cursor, may_read=cluster.is_readable)
         await _search_with_progress(search, seconds)
         timeline = await build_timeline(cluster, search, may_read=cluster.is_readable)
-        if problem := await schemas.load(line.record for line in timeline.lines):
+        if problem := await schemas.load(timeline.list_records()):
             warn_of_registry(problem)
         return search, timeline, await load_waiting_outboxes(cluster)
 

@@ -33,9 +33,9 @@ def render_timeline(search: Search, timeline: Timeline, schemas: SchemaValues) -
     group_chars = max((len(outcome.group) for line in timeline.lines for outcome in line.outcomes), default=0)
     for line in timeline.lines:
         yield _render_heading(line, places.get(line.position))
-        yield Text(INDENT + _format_preview(schemas.decode_or_keep(line.record, "value")), style="dim")
+        yield Text(INDENT + format_preview(schemas.decode_or_keep(line.record, "value")), style="dim")
         for outcome in line.outcomes:
-            yield from _render_outcome(line, outcome, group_chars)
+            yield from _render_outcome(line, outcome, group_chars, schemas)
         yield Text()
     yield from _render_resend_commands(timeline)
 
@@ -82,7 +82,7 @@ def _format_position(position: RecordPosition) -> str:
     return escape_controls(str(position) if position.offset >= 0 else position.topic)
 
 
-def _format_preview(value: bytes | None) -> str:
+def format_preview(value: bytes | None) -> str:
     """Return the start of a value, in one line."""
     if value is None:
         return "NULL"
@@ -92,7 +92,7 @@ def _format_preview(value: bytes | None) -> str:
     return escape_controls(string[:PREVIEW_CHARS]) + ellipsis
 
 
-def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[Text]:
+def _render_outcome(line: Line, outcome: Outcome, group_chars: int, schemas: SchemaValues) -> Iterator[Text]:
     """Yield the row of a group, and for an open dead letter the commands that show and repair it."""
     facts = []
     if outcome.attempts:
@@ -109,6 +109,9 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
     )
     row.rstrip()
     yield row
+    if outcome.corrected:
+        value = format_preview(schemas.decode_or_keep(outcome.corrected, "value"))
+        yield Text(f"{2 * INDENT}with the corrected value: {value}")
     if outcome.error_location:
         yield Text(f"{2 * INDENT}at:     {escape_controls(outcome.error_location)}")
     if outcome.state == "dead" and (letter := outcome.dead_letter):
@@ -241,6 +244,7 @@ def _build_outcome_fields(outcome: Outcome) -> dict[str, Any]:
         "repair_warning": outcome.repair_warning or None,
         "resend_command": outcome.resend_command or None,
         "due_ms": outcome.due_ms,
+        "corrected_value": to_string_or_base64(outcome.corrected.value) if outcome.corrected else None,
         "retry": outcome.retry._asdict() if outcome.retry else None,
         "dead_letter": outcome.dead_letter._asdict() if outcome.dead_letter else None,
     }

@@ -23,7 +23,7 @@ from redbroker.security.listeners import checks_acls, list_advertised_hosts, par
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from starlette.requests import Request
 
@@ -46,6 +46,7 @@ FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-r
 
 ManagingNeed = Literal["", "worker", "kafka_login"]
 NEEDS_KAFKA_LOGIN = "To change users, ACLs and quotas, log in with a user that the Kafka port accepts, too."
+READ_ONLY = "This console is read-only; fix: set REDBROKER_CONSOLE=write, or run `redbroker console --write`."
 NEEDS_WORKER = (
     "This console has no login, so it does not change users, ACLs and quotas. Use the console of a worker, or the"
     " commands `redbroker user`, `acl` and `quota`."
@@ -135,6 +136,20 @@ class ConsoleUser(Caller):
         """Return True if the user may change the resource in the console."""
         return self.console_is_writable and self.allows(permission, name)
 
+    def explain_refusals(self, changes: Mapping[str, Iterable[tuple[Permission, str]]]) -> dict[str, list[str]]:
+        """Return the changes that the user may not make, by the sentence that says how to allow them.
+
+        `changes` has the words for each change, and the permissions that it needs with the names of their resources.
+        """
+        refusals: dict[str, list[str]] = {}
+        for change, needs in changes.items():
+            for permission, name in needs:
+                if not self.may_change(permission, name):
+                    missing = permission.format_missing(self.session.principal, name)
+                    refusals.setdefault(missing if self.console_is_writable else READ_ONLY, []).append(change)
+                    break
+        return refusals
+
     def may_manage(self, permission: Permission) -> bool:
         """Return True if the user may change users, ACLs or quotas that need this permission on the cluster."""
         return not self.managing_needs and self.may_change(permission, CLUSTER_NAME)
@@ -155,9 +170,7 @@ class ConsoleUser(Caller):
     def require_change(self, permission: Permission, name: str) -> None:
         """Raise if the user may not change the resource, or if the console is read-only."""
         if not self.console_is_writable:
-            raise UsageError(
-                "This console is read-only; fix: set REDBROKER_CONSOLE=write, or run `redbroker console --write`."
-            )
+            raise UsageError(READ_ONLY)
         self.require(permission, name)
 
     def require_managing(self, permission: Permission) -> None:

@@ -20,6 +20,7 @@ from redbroker.console.pages import (
     audit,
     charts,
     dead_letters,
+    delayed_events,
     dismissing,
     find,
     giving_up,
@@ -79,9 +80,9 @@ NO_STORE = (b"cache-control", b"no-store")
 NO_MEMORY = "This page needs more memory than the console may use; fix: show fewer or smaller messages."
 
 PAGE_MODULES = (
-    acls, audit, charts, dead_letters, dismissing, find, giving_up, group_changes, group_rename, groups, key_requests,
-    keys, memory, message, message_rows, messages, overview, problems, produce, queues, quotas, rerunning, resending,
-    services, streams, topic, topic_changes, topic_types, topics, trace, transactions, users,
+    acls, audit, charts, dead_letters, delayed_events, dismissing, find, giving_up, group_changes, group_rename, groups,
+    key_requests, keys, memory, message, message_rows, messages, overview, problems, produce, queues, quotas, rerunning,
+    resending, services, streams, topic, topic_changes, topic_types, topics, trace, transactions, users,
 )  # fmt: skip
 
 

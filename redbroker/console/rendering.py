@@ -109,14 +109,16 @@ TEMPLATES.filters.update(
 def render_page(request: Request, template: str, status: int = 200, **values: Any) -> HTMLResponse:
     """Render a template with `values`, and return it as a response.
 
-    Each template also gets `console`, `user`, `path`, `now_ms` and `result`. The last is the parameter with which a
-    change reports its outcome after a redirect. It is empty unless the request comes from the console.
+    Each template also gets `console`, `user`, `path`, `is_posted`, `now_ms` and `result`. The last is the parameter
+    with which a change reports its outcome after a redirect. It is empty unless the request comes from the
+    console.
     """
     console = get_console(request)
     html = TEMPLATES.get_template(template).render(
         console=console,
         user=get_user(request),
         path=request.url.path,
+        is_posted=request.method == "POST",
         now_ms=time.time_ns() // 1_000_000,
         result=request.query_params.get("result", "") if is_from_console(request) else "",
         **values,

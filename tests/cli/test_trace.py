@@ -95,6 +95,7 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
         "repair_warning": None,
         "resend_command": None,
         "due_ms": None,
+        "corrected_value": None,
         "retry": None,
         "dead_letter": {"topic": "orders.dlq", "partition": 0, "offset": 0},
     }
@@ -248,3 +249,24 @@ def test_a_trace_says_nothing_found_only_if_the_user_may_read_a_record(teams: Te
     other_lines = teams.file("others", "parcel-8:sent\n")
     teams.redis.out(f"produce a.parcels -p 0 -k : --file {other_lines}")
     assert teams.user("alice").out("trace parcel-7").startswith("nothing found\n")
+
+
+def test_a_trace_shows_the_corrected_value_only_for_the_group_that_has_got_it(storage: Server, tmp_path: Path) -> None:
+    handled: list[str] = []
+    asyncio.run(run_shop(storage.unix_url, handled, is_broken=True))
+    (tmp_path / "value").write_text("three books")
+    assert command("dlq", "retry", "orders.dlq", "0:0", "--value", str(tmp_path / "value"), "--yes").code == 0
+    asyncio.run(run_shop(storage.unix_url, handled, is_broken=False))
+    lines = command("trace", "order-7").lines
+    assert lines[3].split()[:2] == ["shipping", "done"]
+    assert lines[4] == "    with the corrected value: three books"
+    [record] = as_json("trace", "order-7")["records"]
+    assert [row["corrected_value"] for row in record["groups"]] == [None, "three books"]
+
+
+def test_grep_finds_a_text_behind_the_escapes_of_json(tmp_path: Path) -> None:
+    assert command("topic", "create", "cities", "-p", "1").code == 0
+    values = [r'"K\u00f6ln"', r'"K\u00F6ln"', r'"K\\u00f6ln"', r'"\ud83d\ude00\/"']
+    produce(tmp_path, "cities", "".join(f"k:{value}\n" for value in values))
+    for expression, found in (("ö", values[:2]), ("😀/", values[3:]), (r"K\\u00f6", [values[0], values[2]])):
+        assert command("consume", "cities", "--grep", expression).lines == found

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import shlex
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -60,6 +61,49 @@ def move_due_time(valkey: Server, overdue_s: int) -> None:
 
 def count_waiting(topic: str = "orders") -> int:
     return sum(row["delayed_events"]["count"] for row in as_json("topic", "describe", topic)["partitions"])
+
+
+def test_the_pages_of_the_list_have_each_event_once_and_the_earliest_first(valkey: Server) -> None:
+    keys = [f"other-{number}" for number in range(9)]
+    move_due_time(valkey, overdue_s=-60)
+    send_later(valkey, keys, codec="gzip")  # all at the same time, in several partitions
+    events = []
+    options: list[str] = []
+    for _ in range(2):
+        page = as_json("topic", "delayed", "orders", "--limit", "5", *options)
+        events += page["events"]
+        options = ["--after", page["next"]]
+    assert page["next"] is None
+    assert events[0]["key"] == "order-7"
+    assert sorted((event["key"], event["partition"], event["due_ms"]) for event in events[1:]) == [
+        (key, choose_partition(key.encode(), PARTITIONS), DUE_MS) for key in keys
+    ]
+    lines = command("topic", "delayed", "orders", "--limit", "1").lines
+    assert lines[2].split()[-3:] == ["order-7", "payment", "overdue"]
+    assert len(command(*shlex.split(lines[-1])[2:]).lines) == len(lines)
+    assert command("topic", "delayed", "plain").lines == ["no delayed events"]
+    assert "no cursor" in command("topic", "delayed", "orders", "--after", "x").err
+
+
+def test_large_events_make_a_page_shorter(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.admin.reports.delayed_events.PAGE_BYTES", 1)
+    send_later(valkey, ["order-8"])
+    first = as_json("topic", "delayed", "orders")
+    second = as_json("topic", "delayed", "orders", "--after", first["next"])
+    assert (len(first["events"]), len(second["events"]), second["next"]) == (1, 1, None)
+
+
+@pytest.mark.slow
+def test_a_login_lists_delayed_events_only_with_read_on_the_topic(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("REDBROKER_STORAGE_URL")
+    with running_teams(tmp_path) as teams:
+        teams.redis.out(f"topic create orders -p {PARTITIONS}")
+        send_later(teams.storage, ["order-7"])
+        teams.user("admin").out("acl add bob -o describe --topic orders")
+        assert "Read Topic" in teams.user("bob").error("topic delayed orders")
+        assert "payment overdue" in teams.user("admin").out("topic delayed orders")
 
 
 def test_a_trace_shows_a_waiting_event_with_its_due_time_and_not_as_a_job(valkey: Server) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from redbroker.admin.reports.dead_letters import DeadLetterRow
     from redbroker.admin.reports.declarations import DeclarationsReport
-    from redbroker.admin.reports.delayed_events import DelayedEventsRow, DelayedPage
+    from redbroker.admin.reports.delayed_events import DelayedEventsRow, DelayedList, DelayedPage
     from redbroker.admin.reports.delayed_search import DelayedMatches
     from redbroker.admin.reports.done import DoneRow
     from redbroker.admin.reports.groups import GroupOffsets, GroupSnapshot
@@ -45,6 +45,8 @@ TOPIC_CONFIGS: Report[TopicConfigs] = Report("topic.configs")
 TOPIC_COUNTS: Report[list[int]] = Report("topic.counts")
 """The number of records in each of the requested ranges."""
 TOPIC_DELAYED_EVENTS: Report[list[DelayedEventsRow]] = Report("topic.delayed_events")
+TOPIC_DELAYED_LIST: Report[DelayedList] = Report("topic.delayed_list")
+"""The next delayed events of all partitions. It needs the option `limit`, and takes `after`."""
 TOPIC_DELAYED_PAGE: Report[DelayedPage] = Report("topic.delayed_page")
 """The next delayed events of a partition. It needs the option `partition`, and takes `after`."""
 TOPIC_ERASED_MS: Report[int] = Report("topic.erased_ms")

@@ -3,7 +3,7 @@
 import base64
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 from redbroker.admin.reports.delayed_search import (
     PAGE_BYTES,
@@ -43,6 +43,31 @@ class DelayedPage(TypedDict):
     """The batch of each, in base64."""
     next: str | None
     """The option `after` for the next page. None if this is the last."""
+
+
+class DelayedEventRow(TypedDict):
+    """One waiting event."""
+
+    partition: int
+    due_ms: int
+    batch: str
+    """The batch with its record, in base64."""
+
+
+class DelayedList(TypedDict):
+    """Some waiting events of a topic, the earliest first."""
+
+    events: list[DelayedEventRow]
+    next: str | None
+    """The option `after` for the next page. None if this is the last."""
+
+
+class _Place(NamedTuple):
+    """Where an event stands in the list of its topic. An id is unique only within a partition."""
+
+    due_ms: int
+    partition: int
+    id: str
 
 
 def _sum_rows(rows: Sequence[DelayedEventsRow]) -> DelayedEventsRow:
@@ -108,6 +133,46 @@ async def load_delayed_page(engine: Engine, request: ReportRequest) -> DelayedPa
     batches = await engine.delayed.load_batches(topic, int(partition), [id for _, id in waiting], PAGE_BYTES)
     due_ms, last_id = waiting[len(batches) - 1]
     return {"batches": [base64.b64encode(batch).decode() for batch in batches if batch], "next": f"{due_ms}:{last_id}"}
+
+
+async def load_delayed_list(engine: Engine, request: ReportRequest) -> DelayedList:
+    """Return up to the option `limit` waiting events of all partitions, from the option `after` on."""
+    await engine.topics.reload()  # its first delayed event may be newer than the cached topic
+    topic = await require_topic(engine, request)
+    after = re.fullmatch(r"([0-9]{1,15}):([0-9]{1,9}):(.*)", request.options.get("after") or "0:0:")
+    limit_digits = request.options.get("limit", "")
+    if after is None:
+        raise UsageError("This is no cursor of a list of delayed events; fix: begin with the first page.")
+    if not re.fullmatch(r"[1-9][0-9]{0,8}", limit_digits):
+        raise UsageError("the option limit must be a positive number")
+    if not await may_have_delayed_events(engine, topic):
+        return {"events": [], "next": None}
+    limit = min(int(limit_digits), RECORDS_AT_ONCE)
+    # One more than the limit shows whether a page follows.
+    earliest = await _list_earliest(engine, topic, _Place(int(after[1]), int(after[2]), after[3]), limit + 1)
+    events: list[DelayedEventRow] = []
+    page_bytes = 0
+    for index, (due_ms, partition, id) in enumerate(earliest):
+        if index == limit or page_bytes >= PAGE_BYTES:
+            return {"events": events, "next": ":".join(map(str, earliest[index - 1]))}
+        [batch] = await engine.delayed.load_batches(topic, partition, [id], PAGE_BYTES)
+        page_bytes += len(batch)
+        if batch:  # otherwise it has just moved to the log
+            events.append({"partition": partition, "due_ms": due_ms, "batch": base64.b64encode(batch).decode()})
+    return {"events": events, "next": None}
+
+
+async def _list_earliest(engine: Engine, topic: Topic, after: _Place, count: int) -> list[_Place]:
+    """Return the places of the first `count` waiting events that follow `after`."""
+    earliest: list[_Place] = []
+    for partition in range(topic.partitions):
+        # The events with the time of `after` were listed in the partitions before its own, and not in those behind it.
+        from_ms = after.due_ms + 1 if partition < after.partition else after.due_ms
+        after_id = after.id if partition == after.partition else ""
+        waiting = await engine.delayed.list_waiting_after(topic, partition, from_ms, after_id, count)
+        earliest += [_Place(due_ms, partition, id) for due_ms, id in waiting]
+        earliest = sorted(earliest)[:count]
+    return earliest
 
 
 async def search_delayed_events(engine: Engine, request: ReportRequest) -> DelayedMatches:

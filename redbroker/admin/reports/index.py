@@ -55,6 +55,7 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         bind(catalog.TOPIC_CONFIGS, topics.load_configs),
         bind(catalog.TOPIC_COUNTS, topics.count_requested_records),
         bind(catalog.TOPIC_DELAYED_EVENTS, delayed_events.load_delayed_events),
+        bind(catalog.TOPIC_DELAYED_LIST, delayed_events.load_delayed_list),
         bind(catalog.TOPIC_DELAYED_PAGE, delayed_events.load_delayed_page),
         bind(catalog.TOPIC_ERASED_MS, topics.load_erased_ms),
         bind(catalog.TOPIC_PARTITIONS, topics.load_partition_states),

@@ -88,6 +88,16 @@ def build_service_map(
     return {**_drop_past_services(facts, service_map), "problems": problems}
 
 
+def list_readers(facts: ServiceFacts, request: ReportRequest) -> dict[str, set[str]]:
+    """Return the groups that the reader may see, by the service that reads with them, or has done so last."""
+    facts = facts.select(request.sees_topic, request.sees_group)
+    groups = defaultdict[str, set[str]](set)
+    for link in find_links(facts, find_owner_topics(facts, []), []):
+        if link["group"]:
+            groups[link["service"]].add(link["group"])
+    return groups
+
+
 def _drop_past_services(facts: ServiceFacts, service_map: ServiceMap) -> ServiceMap:
     """Return the map with only the services that run, have stopped a short time ago, or have work or a problem."""
     names = {seen.report.service for seen in facts.processes}

@@ -105,6 +105,12 @@ class Outcome:
     """The command that gives a skipped record to its group, once that has a handler."""
     is_declared: bool = False
     """Whether the service has a class for the type of a skipped record. Then skipping it is ordinary."""
+    corrected: Record | None = None
+    """The copy with a corrected value that only this group has got. The state is about that value."""
+    holds_key: RecordPosition | None = None
+    """The failed copy for which its key waits. It can be tried now."""
+    can_give_up: bool = False
+    """Whether `holds_key` can also be made a dead letter."""
 
     @property
     def is_handled(self) -> bool:
@@ -159,6 +165,11 @@ class Timeline:
     """Sentences about what these lines may lack. Always show them."""
     is_complete: bool = True
     """False if delayed records or states are missing, because of a limit or an error. A note says which."""
+
+    def list_records(self) -> list[Record]:
+        """Return each record whose value is shown."""
+        corrections = [outcome.corrected for line in self.lines for outcome in line.outcomes if outcome.corrected]
+        return [line.record for line in self.lines] + corrections
 
     @property
     def has_done(self) -> bool:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from redbroker.admin.trace.lines import Outcome, Repetition
 from redbroker.admin.trace.waiting_keys import describe_waiting_key
 from redbroker.base.command_lines import format_command
-from redbroker.base.resent_header import read_original_position
+from redbroker.base.resent_header import CORRECTED_HEADER, read_original_position
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
 from redbroker.base.types import TopicPartition
 from redbroker.client.failure_headers import BEHIND_HEADER
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.dead_letter_states import DeadLetterState
     from redbroker.engine.rules.group_position import GroupPosition
     from redbroker.engine.rules.skipped_events import Ledger
+    from redbroker.wire.records import Record
 
 NO_PROGRESS = "It has a retry, but the group is deleted or renamed, or you may not read the topic of the original."
 UNFINISHED_RENAME = "Its retry still waits under the old name of this group. Fix: repeat `redbroker group rename`."
@@ -188,6 +189,17 @@ def decide_without_progress(
     letters = [copy for copy in own_copies if copy.kind == "dead letter"]
     outcome = decide_outcome(GroupProgress(group, takes_reruns=exists), letters, letter_states, jobs)
     return outcome if exists else replace(outcome, detail=NO_GROUP)
+
+
+def find_corrected_record(group: str, copies: Sequence[Copy], shown: Record) -> Record | None:
+    """Return the copy of a record that a group has got last, if its value is a correction of the `shown` one."""
+    own_copies = [copy for copy in copies if copy.kind in ("original", "resent") or copy.group == group]
+    if not own_copies:
+        return None
+    newest = max(own_copies, key=_rank_by_age).record
+    headers = dict(newest.headers)
+    is_part = bool(headers.get(RESUME_HEADERS[0]))  # it has another value without a correction
+    return newest if CORRECTED_HEADER in headers and not is_part and newest.value != shown.value else None
 
 
 def _choose_repair(progress: GroupProgress, letter: Copy) -> Repair:

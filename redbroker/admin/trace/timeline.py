@@ -14,6 +14,7 @@ from redbroker.admin.trace.outcomes import (
     GroupProgress,
     decide_outcome,
     decide_without_progress,
+    find_corrected_record,
 )
 from redbroker.admin.trace.record_kinds import classify_record
 from redbroker.base.errors import KafkaError
@@ -62,8 +63,8 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         for name in delayed.unfinished_topics
     ]
     notes += [
-        f"Not all delayed events of {topic} were searched, so one can be missing. `redbroker topic describe {topic}`"
-        " counts them."
+        f"Not all delayed events of {topic} were searched, so one can be missing. `redbroker topic delayed {topic}`"
+        " lists all of them."
         for topic in events.unfinished_topics
     ]
     if evidence.trimmed_topics and any(outcome.state == "done" for line in lines for outcome in line.outcomes):
@@ -147,6 +148,9 @@ def _build_line(cluster: Cluster, copies: Sequence[Copy], evidence: Evidence) ->
     if delayed_id and not queue:  # no process of its queue has started yet, so it has no group
         queue = queue_of(origin.topic)
         outcomes.append(decide_outcome(GroupProgress(queue, "queue", NO_MEMBERS), copies, evidence.letter_states, jobs))
+    outcomes = [
+        replace(outcome, corrected=find_corrected_record(outcome.group, copies, shown.record)) for outcome in outcomes
+    ]
     job_id = ""
     function = ""
     if queue:

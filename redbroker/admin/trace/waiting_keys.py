@@ -29,7 +29,17 @@ def describe_waiting_key(group: str, rows: Iterable[WaitingKeyRow], copy: Copy) 
             elif row["command"]:
                 detail += f" Fix the error, or turn it into a dead letter: `{row['command']}`."
             error = row["error"] or ""
-            return Outcome(group, "retrying", row["attempts"], error, due_ms=row["due_ms"], retry=retry, detail=detail)
+            return Outcome(
+                group,
+                "retrying",
+                row["attempts"],
+                error,
+                due_ms=row["due_ms"],
+                retry=retry,
+                detail=detail,
+                holds_key=copy.position,
+                can_give_up=bool(row["command"]),
+            )
         if is_whole_key and row["key"] == key and row["offset"] < offset:
             failed = RecordPosition(topic, partition, row["offset"])
             detail = f"Its key waits for {failed}, which fails with {row['error']}"

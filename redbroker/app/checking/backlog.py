@@ -1,7 +1,6 @@
 """Decodes the records that the groups and queues of an app have not handled yet, as its handlers would."""
 
 import asyncio
-import base64
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from time import time
@@ -9,9 +8,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
+from redbroker.admin.delayed_events import decode_delayed_batch
 from redbroker.admin.group_positions import load_positions
 from redbroker.admin.positions import Position, resolve_position
-from redbroker.admin.records.payload import Payload
 from redbroker.admin.records.reader import Reader, to_consumer_record
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.progress import select_retry_topics_of
@@ -21,7 +20,6 @@ from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.failure_headers import parse_history
 from redbroker.client.types import ConsumerRecord
-from redbroker.engine.log.log import StoredBatch
 from redbroker.engine.rules.group_position import GroupPosition
 
 if TYPE_CHECKING:
@@ -205,8 +203,7 @@ async def _read_delayed_events(cluster: Cluster, name: str, partition: int) -> A
 
 def parse_delayed(cluster: Cluster, topic: str, partition: int, batch: str) -> list[ConsumerRecord]:
     """Return the delayed jobs or events in a batch, which a report has in base64."""
-    stored = StoredBatch(base64.b64decode(batch), base_offset=0, next_offset=1, leader_epoch=-1)
-    records = Payload.decompress(stored, cluster.decompressed_bytes_max).decode_all()
+    records = decode_delayed_batch(cluster, batch)
     return [to_consumer_record(topic, partition, record)._replace(offset=NO_OFFSET) for record in records]
 
 

@@ -63,6 +63,7 @@ API = api(
 
 PERMISSIONS = {
     "topic.configs": Permission.DESCRIBE_CONFIGS_TOPIC,
+    "topic.delayed_list": Permission.READ_TOPIC,
     "topic.delayed_page": Permission.READ_TOPIC,
     "topic.marks": Permission.READ_TOPIC,
     "topic.resent": Permission.READ_TOPIC,
@@ -88,6 +89,7 @@ JOB_REPORTS = frozenset(
         "queues",
         "queues.delayed",
         "groups.progress",
+        "topic.delayed_list",
         "topic.delayed_page",
         "topic.work",
         "topics.delayed_events",

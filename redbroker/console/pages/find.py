@@ -14,13 +14,11 @@ from urllib.parse import urlencode
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.services import list_running_labels
+from redbroker.admin.reports.services import build_service_map, list_readers
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import split_into_chunks
 from redbroker.console.context import get_console, get_user
 from redbroker.console.pages.streams import load_visible_applications
 from redbroker.console.rendering import render_page
-from redbroker.engine.log.log import gather_results
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -30,7 +28,6 @@ if TYPE_CHECKING:
 SHOWN_MAX = 100
 SIMILAR_MAX = 5
 NAME_CHARS_MAX = 249
-GROUPS_AT_ONCE = 50
 WAIT_S = 1.0
 COMMAND_HINT = re.compile(r"; `redbroker \w+ list` shows all \w+\.$")
 PAGES = ("services", "topics", "groups", "queues", "streams", "dead-letters", "transactions", "access", "audit")
@@ -51,34 +48,40 @@ async def show_matches(request: Request) -> Response:
     if no name contains the string, or if it is a number with which no name begins.
     """
     may_be_key = "q" in request.query_params
-    name = request.query_params.get("q" if may_be_key else "name", "").strip()
+    typed = request.query_params.get("q" if may_be_key else "name", "")
+    name = typed.strip()  # the spaces around a key are a part of it
     matches = await find_links(request, name, select_containing)
     if may_be_key:
-        matches += await _find_groups_of_services(request, name)
+        matches += await _find_services(request, name)
     # A short key is often inside a name by chance, as 2 is in `orders.billing.retry-2`.
     begins_a_name = any(link.name.casefold().startswith(name.casefold()) for link in matches)
     may_be_chance = may_be_key and not begins_a_name
     if may_be_chance and (not matches or name.isdigit()):
-        return RedirectResponse(f"/trace?{urlencode({'value': name})}", 303)
+        return RedirectResponse(f"/trace?{urlencode({'value': typed})}", 303)
     if len(matches) == 1 and (not may_be_key or matches[0].name == name):
         return RedirectResponse(matches[0].url, 303)
-    return render_page(request, "find.html", name=name, links=matches[:SHOWN_MAX], count=len(matches))
+    return render_page(request, "find.html", name=name, typed=typed, links=matches[:SHOWN_MAX], count=len(matches))
 
 
-async def _find_groups_of_services(request: Request, search_term: str) -> list[Link]:
-    """Return links to the groups that the user may see, of the running services with this string in their name."""
-    groups = get_console(request).engine.groups
-    user = get_user(request)
-    names = sorted(group.name for group in await groups.list() if user.sees_group(group.name))
-    links = []
-    for some_names in split_into_chunks(names, GROUPS_AT_ONCE):
-        for name, group in zip(some_names, await gather_results(map(groups.get, some_names)), strict=True):
-            if group is None or isinstance(group, KafkaError):
-                continue
-            services = {label.service for label in list_running_labels(group) if label}
-            url = f"/group?{urlencode({'name': name})}"
-            for service in select_containing(search_term, list(services)):
-                links.append(Link(url, f"group of the service {service}", name))  # noqa: PERF401
+async def _find_services(request: Request, search_term: str) -> list[Link]:
+    """Return links to the services with this string in their name, running or stopped, and to their groups."""
+    history = get_console(request).history
+    await history.refresh()
+    facts = await history.load_service_facts()
+    if facts is None:
+        return []
+    report_request = get_user(request).build_report_request()
+    service_map = build_service_map(facts, dead_letters=[], request=report_request)
+    services = [service["name"] for service in service_map["services"] if service["kind"] != "group"]
+    links = [
+        Link(f"/services?{urlencode({'service': name})}", "service", name)
+        for name in select_containing(search_term, services)
+    ]
+    # A service that has stopped long ago is no longer on the map, but its groups remain.
+    readers = list_readers(facts, report_request)
+    for service in select_containing(search_term, list(readers)):
+        for group in sorted(readers[service] - {service}):
+            links.append(Link(f"/group?{urlencode({'name': group})}", f"group of the service {service}", group))  # noqa: PERF401
     return links
 
 

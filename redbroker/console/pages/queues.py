@@ -93,12 +93,8 @@ async def show_queue(request: Request, refused: str = "") -> Response:
     if snapshot is None:
         raise await admin.build_not_found_error(get_cluster(request), name)
     # For each kind of change (cancel, run, retry, pause, resume), whether the page offers its button to this user.
-    is_allowed = {}
-    for change_name in RESULT_MESSAGES:
-        needed_permissions = admin.list_required_permissions(change_name, name, topics)
-        is_allowed[change_name] = all(
-            user.may_change(permission, resource) for permission, resource in needed_permissions
-        )
+    needs = {change: admin.list_required_permissions(change, name, topics) for change in RESULT_MESSAGES}
+    is_allowed = {change: all(user.may_change(*need) for need in needs[change]) for change in needs}
     page_values: dict[str, Any] = {
         "queue": snapshot,
         "problem_report": await load_problem_report(request),
@@ -109,6 +105,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
         "dlq": engine.topics.configs.get_dead_letter_topic(name),
         "may_read_jobs": all(user.allows(Permission.READ_TOPIC, topic) for topic in topics),
         "may": is_allowed,
+        "needs": needs,
     }
     if set_id:
         job_set = await admin.load_set(get_cluster(request), name, set_id, after)

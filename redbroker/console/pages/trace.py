@@ -99,7 +99,8 @@ async def _search(request: Request, query: Query) -> dict[str, Any]:
     is_complete = not (has_gaps or progress.faults or progress.unreadable_topics or timeline.notes)
     step_count = _parse_step_count(resumption.get("steps", "")) + 1
     next_url = _build_next_url(query, search.cursor, step_count % STEPS_MAX)
-    registry_problem = await console.load_schemas(line.record for line in timeline.lines)
+    continues = search.can_step and step_count < STEPS_MAX
+    registry_problem = await console.load_schemas(timeline.list_records())
 
     def preview_value(record: Record) -> str:
         data = console.decode_for_row(record, "value")
@@ -118,7 +119,9 @@ async def _search(request: Request, query: Query) -> dict[str, Any]:
         "state_counts": count_states(timeline.lines),
         "matched_in": {(found.topic, found.partition, found.record.offset): found.matched_in for found in search.found},
         "next_url": next_url,
-        "continues": search.can_step and step_count < STEPS_MAX,
+        "continues": continues,
+        # Only the last step is repeated, so a long search does not begin again.
+        "renew_url": f"/trace?{request.url.query}" if is_under_way(timeline.lines) and not continues else "",
         "registry_problem": registry_problem,
         "preview_value": preview_value,
         "escape_invisible": escape_invisible,
@@ -148,6 +151,15 @@ def _build_next_url(query: Query, cursor: str | None, step_count: int) -> str:
 def _parse_step_count(digits: str) -> int:
     """Return how many requests came since the last click. Anything but such a number counts as none."""
     return int(digits) if digits in map(str, range(STEPS_MAX)) else 0
+
+
+def is_under_way(lines: Sequence[Line]) -> bool:
+    """Return whether a group has yet to finish one of the messages, so that the time line changes by itself."""
+    return any(
+        outcome.state in ("waiting", "running", "retrying") or outcome.repetition == "not_committed"
+        for line in lines
+        for outcome in line.outcomes
+    )
 
 
 def count_states(lines: Sequence[Line]) -> dict[State, int]:

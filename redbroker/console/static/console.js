@@ -148,6 +148,16 @@ document.addEventListener("htmx:config:request", (event) => {  // the click may 
   if (id && document.querySelector(`[data-stop="${CSS.escape(id)}"][data-stopped]`)) event.preventDefault();
 });
 
+// Back cannot open the response to a form again, nor a question that was answered: <form data-question>.
+// So in the browser's history, both get the address of the page before them.
+function takePreviousAddress() {
+  if (document.referrer.startsWith(`${location.origin}/`)) history.replaceState(null, "", document.referrer);
+}
+if ("posted" in document.body.dataset) takePreviousAddress();
+document.addEventListener("submit", ({ target }) => {
+  if ("question" in target.dataset) takePreviousAddress();
+});
+
 // A double click sends a form once.
 document.addEventListener("submit", (event) => {
   const form = event.target;

@@ -2,10 +2,13 @@
 
 import re
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, get_args
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 import pytest
+from anyio.from_thread import start_blocking_portal
 
 from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.admin.trace.lines import DONE_MEANING, Line, Outcome, RecordPosition, State
@@ -356,3 +359,118 @@ def test_a_message_that_cannot_be_decoded_leads_to_correcting_or_dismissing(
     if can_correct:
         browser.follow("Correct…")
         assert '<details id="correct" open>' in browser.response.text
+
+
+@contextmanager
+def running_shop(site: Site, failing: set[str], **options: Any) -> Iterator[list[str]]:
+    """Run the group billing, which has got the order `wrong` with the key 7. Yield the values that it has handled."""
+    app = RedBroker(site.storage, service_name="shop")
+    orders = app.topic("orders", value=str, key=str, partitions=1)
+    handled = []
+
+    @orders.subscribe(group="billing", **options)
+    async def bill(order: str) -> None:
+        if order in failing:
+            raise ValueError("no tax")
+        handled.append(order)
+
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(app):
+        portal.call(lambda: orders.send("wrong", key="7"))
+        yield handled
+
+
+@pytest.mark.parametrize(
+    ("link", "button", "end_state"), [("Try now…", "Try now", "done"), ("Give up…", "Make it a dead letter", "dead")]
+)
+def test_the_trace_of_a_waiting_key_stays_current_and_ends_the_wait(
+    site: Site, tab: Any, link: str, button: str, end_state: str
+) -> None:
+    failing = {"wrong"}
+    with running_shop(site, failing, retry=Retry(backoff="fixed", backoff_s=600)):
+        wait_until(lambda: "Its key waits for it" in site.text("/trace?value=7"))
+        watcher = tab.context.new_page()
+        watcher.goto("/trace?value=7")
+        tab.set_viewport_size(PHONE)
+        tab.goto("/trace?value=7")
+        assert tab.evaluate(OUT_OF_SIGHT) == []
+        if end_state == "done":
+            failing.clear()
+        tab.get_by_role("link", name=link).click(timeout=5_000)
+        tab.get_by_role("button", name=button).click()
+        tab.get_by_text("The request has ended").wait_for()
+        watcher.locator(".what b", has_text=end_state).wait_for()
+        watcher.locator("#renew:not([hx-get])").wait_for(state="attached")  # what has ended is not searched again
+        assert watcher.get_by_role("link", name=link).count() == 0
+        tab.go_back()
+        tab.locator(".what b", has_text=end_state).wait_for()
+
+
+def test_the_trace_shows_the_corrected_value_that_a_group_has_handled(site: Site, tab: Any) -> None:
+    with running_shop(site, {"wrong"}, retry=Retry(attempts=1), dlq="orders.dlq") as handled:
+        wait_until(lambda: "billing dead" in site.text("/trace?value=7"))
+        assert "corrected value" not in site.text("/trace?value=7")
+        fields = {"letter-0:0": "on", "value": "right", "only_failed_group": "1", "force": "1"}
+        assert site.post("/dead-letters/orders.dlq/resend", **fields).status_code == 200
+        wait_until(lambda: "billing done" in site.text("/trace?value=7"))
+    assert handled == ["right"]
+    tab.goto("/trace?value=7")
+    assert "With the corrected value right" in tab.locator(".timeline li li").inner_text()
+
+
+def test_back_to_the_response_of_a_form_opens_the_page_that_had_the_form(site: Site, tab: Any) -> None:
+    site.run(fill)
+    tab.goto("/dead-letters/payments.dlq/dismiss")
+    tab.locator("main form[method=post] button").first.click()
+    tab.get_by_role("link", name="Back to the dead letters").click()
+    tab.wait_for_url("**/dead-letters/payments.dlq")
+    assert tab.go_back().request.method == "GET"
+
+
+def test_the_search_field_keeps_the_spaces_of_a_key(site: Site) -> None:
+    async def send(connection: Connection) -> None:
+        await fill(connection)
+        async with Producer(connection) as producer:
+            await producer.send("notes", b"with a space", key=b"7 ")
+
+    site.run(send)
+    browser = TextBrowser(site, "/find?q=7+")
+    assert list_lines(browser.response.text) == ["notes 0:1 with a space"]
+    browser.follow("Trace it without")
+    assert "placed" in browser.text
+    assert TextBrowser(site, "/find?q=notes+").path == "/topics/notes"
+
+
+def test_the_search_field_finds_a_stopped_service(site: Site) -> None:
+    with running_shop(site, set()) as handled:
+        wait_until(lambda: handled and "shop" in site.text("/services"))
+    wait_until(lambda: "stopped" in site.text("/services?service=shop"))
+    browser = TextBrowser(site, "/find?q=shop")
+    assert "billing group of the service shop" in browser.text
+    browser.follow("shop")
+    assert browser.path == "/services"
+
+
+PAGES_WITH_BUTTONS = (
+    "/trace?value=7", "/topics", "/topics/payments", "/topics/payments/messages/0/0", "/topics/payments/configs",
+    "/topics/payments/partitions", "/group?name=shipping", "/dead-letters/payments.dlq",
+    "/dead-letters/payments.dlq/0/0", "/access", "/access/acls", "/access/quotas",
+)  # fmt: skip
+
+
+def test_a_read_only_console_says_how_to_get_its_buttons(site: Site) -> None:
+    site.run(fill)
+    with running_console(site.storage, may_change=False) as read_only:
+        for path in PAGES_WITH_BUTTONS:
+            assert read_only.text(path).count("here. This console is read-only; fix: set REDBROKER_CONSOLE") == 1, path
+            assert "no-buttons" not in site.get(path).text, path
+
+
+def test_a_user_without_the_permission_sees_which_one_the_buttons_need(guarded: Site) -> None:
+    guarded.run(fill)
+    guarded.run(lambda connection: allow(connection, "shipping", ResourceType.GROUP, Operation.READ))
+    wait_until(lambda: as_alice(guarded, "GET", "/group?name=shipping").status_code == 200)
+    text = text_of(as_alice(guarded, "GET", "/group?name=shipping"))
+    assert "You cannot delete the group here. User:alice does not have the permission Delete Group." in text
+    assert "acl add alice -o delete --group shipping" in text
+    assert "Move offsets" in text
+    assert "read-only" not in text

@@ -37,7 +37,7 @@ CHANGE_NOTHING = {
     "group list", "lag", "memory", "mirror status", "queue describe", "queue jobs", "queue list", "quota list", "size",
     "streams describe", "streams list", "tier check", "tier status", "topic describe", "topic list",
     "transaction describe", "transaction list", "user list", "version", "voter", "worker", "asyncapi", "trace",
-    "services", "check", "group wait",
+    "services", "check", "group wait", "topic delayed",
     "outbox discard", "outbox list", "outbox move", "outbox retry",  # they change only the database of a service
 }  # fmt: skip
 IN_OTHER_TESTS = {
