@@ -117,7 +117,7 @@ async def select_partitions(
     else:
         partitions, retry_topics = await _find_partitions_of_group(cluster, name)
         if not partitions:
-            raise UsageError(f"group {name} has no committed offsets; fix: name topics with --topic")
+            raise UsageError(f"group {name} has no committed offsets; fix: name a topic")
     sorted_partitions = {topic: sorted(partitions[topic]) for topic in sorted(partitions)}
     return sorted_partitions, sorted(retry_topics)
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.admin.moments import format_time, is_future
+from redbroker.admin.moments import format_zoned_time, is_future
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition
@@ -64,7 +64,7 @@ def describe_gaps(topic_name: str, gaps: Collection[Gap]) -> str:
     records = format_count(sum(gap.end for gap in gaps), "record")
     clause = f"{topic_name} no longer has its whole history: retention or a trim has deleted up to {records}"
     times = [gap.time_ms for gap in gaps if gap.time_ms is not None]
-    return f"{clause} from before {format_time(max(times))}" if times else clause
+    return f"{clause} from before {format_zoned_time(max(times))}" if times else clause
 
 
 async def describe_seek(cluster: Cluster, position: Position, offsets: Mapping[TopicPartition, int]) -> list[str]:

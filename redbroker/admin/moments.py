@@ -60,3 +60,12 @@ def format_time(time_ms: int) -> str:
         return datetime.fromtimestamp(time_ms / 1_000).isoformat(" ", "seconds")
     except ValueError, OverflowError, OSError:  # after the year 9999, for example because a client sent microseconds
         return f"at timestamp {time_ms}"
+
+
+def format_zoned_time(time_ms: int) -> str:
+    """Format a time as `2026-01-31 12:00:00 CET`, for messages: a browser can be in another zone than the console."""
+    try:
+        zone = datetime.fromtimestamp(time_ms / 1_000).astimezone().tzname()
+    except ValueError, OverflowError, OSError:
+        return format_time(time_ms)
+    return f"{format_time(time_ms)} {zone}"

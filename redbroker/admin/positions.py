@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal
 
 from redbroker.admin.counts import count_records_between
 from redbroker.admin.lookups import find_topic
-from redbroker.admin.moments import format_time, is_future, parse_time_ms
+from redbroker.admin.moments import format_zoned_time, is_future, parse_time_ms
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.base.units import parse_time_ms as parse_age_ms
@@ -67,7 +67,9 @@ class Position:
         """A warning if this is a time in the future, which can be a mistake such as a wrong time zone. Else empty."""
         if self.kind != "time" or not is_future(self.value):
             return ""
-        return f"{format_time(self.value)} is in the future, so it means the end, unless records have a later time"
+        return (
+            f"{format_zoned_time(self.value)} is in the future, so it means the end, unless records have a later time"
+        )
 
 
 def _parse_time_or_age(word: str) -> int:
@@ -224,7 +226,7 @@ def _reject_time_as_offset(topic: Topic, offset: int, logs: Iterable[Bounds]) ->
         return
     if timestamp_ms in CENTURY_MS:
         raise UsageError(
-            f"{topic.name} ends before offset {offset}; fix: for the time {format_time(timestamp_ms)}, use @{offset}"
+            f"{topic.name} ends before offset {offset}; fix: for the time {format_zoned_time(timestamp_ms)}, use @{offset}"
         )
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.admin import topics
 from redbroker.admin.counts import count_records_between
 from redbroker.admin.effects import describe_effects
-from redbroker.admin.moments import format_time, is_future
+from redbroker.admin.moments import format_zoned_time, is_future
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import UsageError
 from redbroker.base.types import TopicPartition
@@ -32,9 +32,9 @@ class TrimPlan(NamedTuple):
 async def plan_trim(cluster: Cluster, topic: Topic, before: Position, partitions: Iterable[int]) -> TrimPlan:
     """Return what the deletion of the records before a position would lose. This changes nothing."""
     if before.kind == "last":
-        raise UsageError("--before takes an offset, @TIME or end")
+        raise UsageError("the position cannot be counted from the end; fix: use an offset, @TIME or end")
     if before.kind == "time" and is_future(before.value):
-        raise UsageError(f"{format_time(before.value)} is in the future; fix: to delete all records, use end")
+        raise UsageError(f"{format_zoned_time(before.value)} is in the future; fix: to delete all records, use end")
     topics.require_deletable_records(topic)
     new_starts = await resolve_position(cluster, topic, before, partitions)
     bounds = await topics.load_all_bounds(cluster, topic)

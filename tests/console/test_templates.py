@@ -7,18 +7,21 @@ and add to `fill` what they show. CI reads the HTML of all of them, and opens on
 
 import html
 import re
+from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.parse import urljoin, urlsplit
 
 import orjson
 import pytest
+from playwright.sync_api import expect
 
 from redbroker import Admin, Connection, Consumer, Producer, RedBroker, Retry
 from redbroker.engine.rules.share_group import ShareHeartbeat
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.features.jobs.storage.activity import Period, build_record_key
-from tests.support.console import Site
+from tests.support.console import Site, running_console
 from tests.support.repetitions import quick_and_long
+from tests.support.servers import wait_until
 from tests.support.streams import until_settled
 
 pytestmark = pytest.mark.slow
@@ -188,6 +191,41 @@ def test_a_folded_table_stays_so_when_it_is_renewed_and_unfolds_on_a_wide_screen
     assert tab.evaluate("scrollY") >= place > 0
     tab.set_viewport_size({"width": 1400, "height": 800})
     tab.locator("table:not([data-folded])").wait_for()
+
+
+def test_a_page_keeps_its_title_when_a_part_is_renewed(site: Site, tab: Any) -> None:
+    site.run(lambda connection: connection.engine.topics.create("orders", 1))
+    tab.clock.install()
+    tab.goto("/topics/orders")
+    tab.evaluate("document.addEventListener('htmx:finally:swap', () => console.log('renewed'))")
+    with tab.expect_console_message(lambda message: message.text == "renewed"):
+        tab.clock.run_for(5_000)
+    assert tab.title() == "orders · RedBroker"
+
+
+def test_the_field_of_a_config_opens_in_sight_on_a_phone(site: Site, tab: Any) -> None:
+    site.run(lambda connection: connection.engine.topics.create("orders", 1))
+    tab.set_viewport_size(PHONE)
+    held: list[Any] = []
+    tab.route("**/tables.js*", lambda route: held.append(route))  # on a slow network, the tables fold after the focus
+    tab.goto("/topics/orders/configs?edit=retention.ms", wait_until="commit")
+    field = tab.get_by_label("retention.ms", exact=True)
+    expect(field).to_be_focused(timeout=30_000)
+    held[0].continue_()
+    tab.wait_for_load_state()
+    expect(field).to_be_in_viewport(ratio=1)
+
+
+def test_a_long_address_of_redis_does_not_widen_the_overview(chromium: Any) -> None:
+    with (
+        TemporaryDirectory(prefix="a_folder_with_a_long_name_" * 2, dir="/tmp") as folder,
+        running_console(f"embedded:{folder}") as site,
+        chromium.new_context(viewport=PHONE) as context,
+    ):
+        wait_until(lambda: ".sock: " in site.text("/"))
+        tab = context.new_page()
+        tab.goto(site.url)
+        assert tab.evaluate(OUT_OF_SIGHT) == []
 
 
 @pytest.mark.parametrize("in_browser", quick_and_long(r"/groups|/topics/[^/?]+|/stream\?name=shop", ".*"))

@@ -22,8 +22,8 @@ class Form:
     attributes: Attributes
     values: dict[str, str | None] = field(default_factory=dict)
     buttons: dict[str, Attributes] = field(default_factory=dict)
-    typed: list[str] = field(default_factory=list)
-    """The names of the fields in which a person can type."""
+    typed: dict[str, str] = field(default_factory=dict)
+    """The type of each field in which a person can type."""
     choices: list[tuple[str, str]] = field(default_factory=list)
     """The name and the value of each option of its lists."""
 
@@ -43,7 +43,7 @@ class Page(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         attributes = {name: value or "" for name, value in attrs}
         if tag in ("input", "textarea") and attributes.get("type") not in ("hidden", "checkbox", "radio"):
-            self.forms[-1].typed.append(attributes["name"])
+            self.forms[-1].typed[attributes["name"]] = attributes.get("type", "text")
         if tag == "form":
             self.forms.append(Form(attributes))
         elif tag == "input" and attributes.get("type") == "checkbox":

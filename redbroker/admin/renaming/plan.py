@@ -116,9 +116,10 @@ async def _require_unused(
     if differs or (
         own_offsets and not await _is_left_by_rename(cluster, old, name, own_offsets.keys() - copied.keys())
     ):
+        command = format_command("group rename", old, name, options=["--retries-only"])
         raise UsageError(
             f"group {quote_name(name)} has offsets of its own; fix: delete it first, or move only the waiting retries"
-            " to it (--retries-only)"
+            f" to it: `{command}`"
         )
     await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     if own_offsets:

@@ -94,6 +94,7 @@ async def render_change_forms(
         error=format_error(error),
         preview=preview,
         query=request.query_params,
+        typed=await read_form(request),
     )
 
 
