@@ -19,7 +19,7 @@ What an operator asks:
     rules.py, sizing.py              the rules of the cluster; what a topic costs
 
 What an operator changes. These modules check the permissions and the guards, and plan the change:
-    topics.py, groups.py             effects.py says what a change does to jobs, retries and streams
+    topics.py, groups.py             effects.py and config_effects.py say what a change loses; losses.py, when to ask
     partitions.py                    adds partitions, unless the records of a key would lose their order
     topic_plans.py, group_plans.py   the plans that a command and its page both display; also acl_plans.py
     forgetting.py, group_retries.py  a group forgets a topic; the retry topics of a group

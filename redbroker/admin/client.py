@@ -17,6 +17,7 @@ from uuid import UUID
 from redbroker.admin import groups, topics
 from redbroker.admin.catching_up import wait_until_caught_up
 from redbroker.admin.cluster import RefusedError
+from redbroker.admin.config_effects import describe_config_change
 from redbroker.admin.effects import describe_effects
 from redbroker.admin.erasure.request import Erasure, encode_key
 from redbroker.admin.extensions import AdminExtensions
@@ -269,7 +270,7 @@ class Admin:
             topic = await find_topic(cluster, name)
             to_reset = _drop_unknown_configs([config for config in configs if config not in to_set], topic.configs)
             preview = await topics.alter_configs(cluster, name, to_set, to_reset, dry_run=True)
-            warnings = await describe_effects(cluster, "configure", name, after=preview)
+            warnings = await describe_config_change(cluster, topic, preview, all_readers=False)
             with _log_on_success(warnings):
                 await topics.alter_configs(cluster, name, to_set, to_reset)
 

@@ -3,14 +3,13 @@
 "Work" is what a queue, group or stream application, its owner, still has to do in a topic (`reports/work.py`).
 """
 
-import time
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.group_positions import load_read_starts
 from redbroker.admin.groups import load_offsets
 from redbroker.admin.lookups import find_topic
-from redbroker.admin.positions import Position, resolve_position
+from redbroker.admin.losses import Loss
 from redbroker.admin.reports import catalog
 from redbroker.admin.topics import describe_delayed_events, load_deletion_warnings
 from redbroker.base.errors import KafkaError
@@ -24,13 +23,14 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.work import WorkKind, WorkRow
     from redbroker.engine.metadata.topic import Topic
 
-Change = Literal["delete topic", "trim", "configure", "add partitions", "delete group", "seek"]
+Change = Literal["delete topic", "trim", "add partitions", "delete group", "seek"]
 GROUP_CHANGES = ("seek", "delete group")
 
 BEYOND_LOG_END = 2**53
 """An offset that no log reaches."""
-UNLIMITED = -1
-"""Kafka's value of retention.ms and retention.bytes for no limit."""
+
+type Work = dict[tuple[WorkKind, str | None], WorkRow]
+"""The rows of a topic by the kind of work and its owner. The owner is None if the caller may not see it."""
 
 
 class _Words(NamedTuple):
@@ -46,6 +46,8 @@ WORDS: Mapping[WorkKind, _Words] = {
     "retries": _Words("Group", "unfinished retry record"),
     "source": _Words("The stream application", "unread record"),
     "internal": _Words("The stream application", "unread record"),
+    "records": _Words("Group", "unhandled record"),
+    "failures": _Words("Group", "open dead letter"),
 }
 EVENTS_ARE_DELETED = "Delayed events are deleted with their topic, and never arrive."
 EVENTS_KEEP_PARTITION = "Delayed events stay in their partition, so they can pass newer records of their key."
@@ -73,13 +75,12 @@ async def describe_effects(
     offsets: Mapping[TopicPartition, int] | None = None,
     *,
     emptied: Collection[TopicPartition] = (),
-    after: Topic | None = None,
+    all_readers: bool = False,
 ) -> list[str]:
     """Return sentences about what a change of the topic or group `name` would do to jobs, retries and streams.
 
     `offsets` are the offsets that a trim deletes up to, or that a seek moves to. `emptied` are those of their
-    partitions for which the user has asked for "end". For "configure", `after` is the topic with its new configs, or
-    None if they are not known.
+    partitions for which the user has asked for "end". `all_readers` is as for `load_work`.
 
     A `KafkaError` is not raised, but described in the last sentence: a failed warning must not prevent the change.
     """
@@ -90,17 +91,15 @@ async def describe_effects(
             return sentences + await describe_delayed_events(cluster, name, EVENTS_KEEP_PARTITION)
         if change == "delete topic":
             sentences += await load_deletion_warnings(cluster, name)
-            sentences += await describe_delayed_events(cluster, name, EVENTS_ARE_DELETED)
+            delayed_warnings = await describe_delayed_events(cluster, name, EVENTS_ARE_DELETED)
+            sentences += [Loss(warning, topic=name) for warning in delayed_warnings]
         for topic_name in await _list_affected_topics(cluster, change, name, offsets):
             topic = await find_topic(cluster, topic_name)
-            if change == "configure":
-                descriptions = _describe_config_change(cluster, topic, after)
-            else:
-                targets = {key.partition: offset for key, offset in (offsets or {}).items() if key.topic == topic_name}
-                emptied_partitions = [key.partition for key in emptied if key.topic == topic_name]
-                descriptions = _describe_lost_work(
-                    cluster, change, name, topic, targets=targets, emptied=emptied_partitions
-                )
+            targets = {key.partition: offset for key, offset in (offsets or {}).items() if key.topic == topic_name}
+            emptied_partitions = [key.partition for key in emptied if key.topic == topic_name]
+            descriptions = _describe_lost_work(
+                cluster, change, name, topic, targets=targets, emptied=emptied_partitions, all_readers=all_readers
+            )
             sentences += [sentence async for sentence in descriptions]
     except KafkaError as error:
         sentences.append(f"It is unknown what this does to jobs or streams: {error.message}")
@@ -108,21 +107,22 @@ async def describe_effects(
 
 
 async def load_work(
-    cluster: Cluster, topic: Topic, ranges: Mapping[int, tuple[int, int]] | None = None
-) -> dict[tuple[WorkKind, str | None], WorkRow]:
+    cluster: Cluster, topic: Topic, ranges: Mapping[int, tuple[int, int]] | None = None, *, all_readers: bool = False
+) -> Work:
     """Count what each queue, group or stream application still has to do in a topic, and what it has done.
 
-    The keys of the result are (kind of work, name of its owner). The name is None if the caller may not see it.
+    With `all_readers`, each other group with unhandled records or open dead letters counts, too. That reads all groups.
     `ranges` has the start and end offset of each partition whose records are counted. None means the whole topic.
     """
     if ranges is None:
         ranges = dict.fromkeys(range(topic.partitions), (0, BEYOND_LOG_END))
     partition_ranges = [(partition, start, end) for partition, (start, end) in ranges.items()]
-    work = {}
-    for row in await cluster.load_report(catalog.TOPIC_WORK, topic.name, partition_ranges):
+    options = {"all_readers": "true"} if all_readers else {}
+    work: Work = {}
+    for row in await cluster.load_report(catalog.TOPIC_WORK, topic.name, partition_ranges, **options):
         owner = row["owner"]
-        visible_owner = owner if owner and cluster.caller.sees_group(owner) else None
-        work[row["kind"], visible_owner] = row  # of hidden owners, one row for each kind is enough for a warning
+        is_hidden = owner and not cluster.caller.sees_group(owner)
+        work[row["kind"], None if is_hidden else owner] = row  # of hidden owners, one row of a kind is enough
     return work
 
 
@@ -154,7 +154,13 @@ async def _list_affected_topics(
 
 
 async def _describe_lost_work(
-    cluster: Cluster, change: Change, name: str, topic: Topic, targets: Mapping[int, int], emptied: Collection[int]
+    cluster: Cluster,
+    change: Change,
+    name: str,
+    topic: Topic,
+    targets: Mapping[int, int],
+    emptied: Collection[int],
+    all_readers: bool,
 ) -> AsyncIterator[str]:
     """Yield sentences about the jobs, retries and stream records in a topic that a change loses or repeats.
 
@@ -164,7 +170,7 @@ async def _describe_lost_work(
     is_group_change = change in GROUP_CHANGES
     ranges_before_targets = {partition: (0, offset) for partition, offset in targets.items()}
     # A deletion has no targets. Then None counts the whole topic.
-    all_work = await load_work(cluster, topic, ranges_before_targets or None)
+    all_work = await load_work(cluster, topic, ranges_before_targets or None, all_readers=all_readers)
     for (kind, owner), work in all_work.items():
         if is_group_change and kind == "source" and owner == name:
             yield f"The stream application {name} ignores this: its offsets of {topic.name} are stored with its state."
@@ -172,7 +178,7 @@ async def _describe_lost_work(
         if is_group_change and not belongs_to_group:  # a change of a group affects only its own jobs and retries
             continue
         if owner is None:
-            yield HIDDEN_OWNER_WARNING.format(topic.name)
+            yield Loss(HIDDEN_OWNER_WARNING.format(topic.name), topic=topic.name)
             continue
         impact = await _measure_impact(cluster, change, topic, work, targets=targets, emptied=emptied)
         for sentence in _describe_impact(change, topic, work, impact, keeps_schedules=bool(targets)):
@@ -215,8 +221,8 @@ async def _measure_impact(
         delayed = work_outside_log[work_key]["delayed"]
         schedules = work_outside_log[work_key]["schedules"]
     elif change == "delete topic":
-        delayed = work["delayed"]
-        schedules = work["schedules"]
+        delayed = work.get("delayed", 0)
+        schedules = work.get("schedules", 0)
     removes_delayed = change == "delete topic" or cluster.removes_delayed
     lost_delayed = delayed if removes_delayed else 0
     return _Impact(lost, repeated, lost_delayed, kept_delayed=delayed - lost_delayed, schedules=schedules)
@@ -246,11 +252,12 @@ def _describe_impact(
     """
     kind = work["kind"]
     owner = work["owner"]
-    subject = f"{WORDS[kind].owner} {owner}"
+    subject = name_owner(kind, owner, work.get("service"))
     noun = WORDS[kind].record
     if impact.lost + impact.lost_delayed:
         verb = "skips" if change in GROUP_CHANGES else "loses"
-        yield f"{subject} {verb} {_format_count(impact.lost, noun, topic, delayed=impact.lost_delayed)}."
+        records = _format_count(impact.lost, noun, topic, delayed=impact.lost_delayed)
+        yield Loss(f"{subject} {verb} {records}.", topic=topic.name, owner=owner)
     if impact.kept_delayed > 0:
         kept_jobs = _format_count(impact.kept_delayed, "delayed job", topic)
         yield f"{subject} keeps {kept_jobs}, which Kafka's requests cannot remove. Fix: redbroker queue empty {owner}"
@@ -273,61 +280,18 @@ def _describe_impact(
         yield f"{topic.name} belongs to the state of {owner}, whose results can be wrong until it is reset."
 
 
-async def _describe_config_change(cluster: Cluster, topic: Topic, after: Topic | None) -> AsyncIterator[str]:
-    """Yield sentences about the unfinished records that a new retention limit, or compaction, would delete.
-
-    `after` is the topic with its new configs. If they are not known (None), there is a general warning for each queue,
-    group or stream application that uses the topic.
-    """
-    are_configs_unknown = after is None
-    after = after or topic
-    old_retention_ms, old_retention_bytes = _get_retention(topic)
-    retention_ms, retention_bytes = _get_retention(after)
-    is_newly_set = "retention.ms" in after.configs.keys() - topic.configs.keys()  # the default keeps what is owed
-    has_new_time_limit = retention_ms != UNLIMITED and (is_newly_set or retention_ms != old_retention_ms)
-    has_new_size_limit = retention_bytes not in (UNLIMITED, old_retention_bytes)
-    begins_compaction = after.compacted and not topic.compacted
-    may_delete_records = are_configs_unknown or has_new_time_limit or has_new_size_limit or begins_compaction
-    if not may_delete_records:
-        return
-    all_work = await load_work(cluster, topic)
-    for (kind, owner), work in all_work.items():
-        if owner is None:
-            yield HIDDEN_OWNER_WARNING.format(topic.name)
-            continue
-        records = _format_count(work["open"], WORDS[kind].record, topic, delayed=work["delayed"])
-        backlog = f"{WORDS[kind].owner} {owner} has {records}."
-        if are_configs_unknown:
-            yield f"{backlog} Retention and compaction delete these, too."
-        if has_new_time_limit:
-            expired_work = await _load_work_older_than(cluster, topic, retention_ms)
-            expired_count = expired_work[kind, owner]["open"]
-            yield (
-                f"{backlog} retention.ms={retention_ms} deletes {expired_count:,} of them now, and later each one that"
-                " waits so long."
-            )
-        if has_new_size_limit:
-            yield f"{backlog} retention.bytes={retention_bytes} deletes the oldest ones whenever a partition is larger."
-        if begins_compaction:
-            about_apps = ", and no app starts" if kind == "jobs" else ""
-            yield f"{backlog} Compaction deletes each one whose key comes again{about_apps}."
+def describe_backlog(topic: Topic, work: WorkRow) -> str:
+    """Return for example `Group billing (service shop) has 8 unhandled records of orders.`"""
+    records = _format_count(work["open"], WORDS[work["kind"]].record, topic, delayed=work.get("delayed", 0))
+    return f"{name_owner(work['kind'], work['owner'], work.get('service'))} has {records}."
 
 
-def _get_retention(topic: Topic) -> tuple[int, int]:
-    """Return retention.ms and retention.bytes. Both are `UNLIMITED` if the cleanup policy deletes nothing."""
-    if not topic.deleting:
-        return UNLIMITED, UNLIMITED
-    return topic.retention_ms, topic.retention_bytes
-
-
-async def _load_work_older_than(
-    cluster: Cluster, topic: Topic, age_ms: int
-) -> dict[tuple[WorkKind, str | None], WorkRow]:
-    """Return the counts of `load_work` for only those records of a topic that are older than `age_ms`."""
-    now_ms = time.time_ns() // 1_000_000
-    limit = Position("time", max(0, now_ms - age_ms))
-    ends = await resolve_position(cluster, topic, limit, range(topic.partitions))
-    return await load_work(cluster, topic, {partition: (0, end) for partition, end in ends.items()})
+def name_owner(kind: WorkKind, owner: str | None, service: str | None) -> str:
+    """Return the beginning of a sentence about the owner of some work, with its service if that has another name."""
+    if not owner:
+        return "An unknown group"
+    subject = f"{WORDS[kind].owner} {owner}"
+    return f"{subject} (service {service})" if service and service != owner else subject
 
 
 def _format_count(count: int, noun: str, topic: Topic, *, delayed: int = 0) -> str:

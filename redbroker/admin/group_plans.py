@@ -5,11 +5,15 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin import group_retries, groups, topics
-from redbroker.admin.effects import describe_effects
+from redbroker.admin.effects import describe_effects, name_owner
 from redbroker.admin.group_positions import load_noted_positions
 from redbroker.admin.history import describe_seek
+from redbroker.admin.losses import Loss
+from redbroker.admin.reports import catalog
+from redbroker.admin.reports.lag import get_unfinished
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import format_count
 from redbroker.engine.rules.ranges import count_offsets
 from redbroker.security.permissions import Permission
 
@@ -144,11 +148,28 @@ async def plan_group_deletion(cluster: Cluster, names: Sequence[str], *, with_re
     return GroupDeletionPlan(partitions, retry_topics, has_internal_topics=bool(internal_topics), warnings=warnings)
 
 
+async def _describe_backlog(cluster: Cluster, name: str, skipped_topics: Collection[str]) -> list[str]:
+    """Return a sentence for each topic in which a group has unhandled records, also before its first commit."""
+    offsets = await cluster.load_report(catalog.GROUP_OFFSETS, name)
+    services = offsets.get("services", {}) if offsets else {}
+    sentences: list[str] = []
+    for row in await cluster.load_report(catalog.GROUP_LAG, name) or ():
+        topic = row["topic"]
+        count = get_unfinished(row)
+        if count and topic and topic not in skipped_topics and cluster.caller.sees_topic(topic):
+            subject = name_owner("records", name, services.get(topic))
+            sentence = f"{subject} has not handled {format_count(count, 'record')} of {topic}."
+            sentences.append(Loss(sentence, topic=topic, owner=name))
+    return sentences
+
+
 async def _describe_deletion(cluster: Cluster, names: Sequence[str], deleted_topics: Collection[str]) -> list[str]:
     """Return sentences about what the deletion of groups, and of these retry topics, does to jobs and retries."""
     warnings = []
     for name in names:
         with suppress(KafkaError):  # a failed warning must not prevent the deletion
+            warnings += await _describe_backlog(cluster, name, skipped_topics=deleted_topics)
+        with suppress(KafkaError):
             warnings += await group_retries.describe_hidden_retries(cluster, name)
     for topic_name in deleted_topics:
         warnings += await describe_effects(cluster, "delete topic", topic_name)

@@ -4,8 +4,10 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin import topics
+from redbroker.admin.config_effects import describe_config_change
 from redbroker.admin.counts import count_records_between
 from redbroker.admin.effects import describe_effects
+from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import format_zoned_time, is_future
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import UsageError
@@ -43,7 +45,7 @@ async def plan_trim(cluster: Cluster, topic: Topic, before: Position, partitions
     deleted_counts = await count_records_between(cluster, topic, starts, ends)
     offsets = {TopicPartition(topic.name, partition): offset for partition, offset in new_starts.items()}
     emptied = list(offsets) if before.kind == "end" else []
-    warnings = await describe_effects(cluster, "trim", topic.name, offsets, emptied=emptied)
+    warnings = await describe_effects(cluster, "trim", topic.name, offsets, emptied=emptied, all_readers=True)
     if emptied:
         warnings += await topics.describe_delayed_events(cluster, topic.name, "Delayed events stay, and still arrive.")
     return TrimPlan(offsets, emptied, deleted_counts, warnings)
@@ -62,12 +64,12 @@ async def plan_topic_deletion(cluster: Cluster, deleted_topics: Iterable[Topic])
     warnings = []
     for topic in deleted_topics:
         record_count += await topics.count_all_records(cluster, topic)
-        warnings += await describe_effects(cluster, "delete topic", topic.name)
+        warnings += await describe_effects(cluster, "delete topic", topic.name, all_readers=True)
     return TopicDeletionPlan(record_count, warnings)
 
 
 class ConfigPlan(NamedTuple):
-    """A topic with the configs that it would have, and what these do to jobs, retries and streams."""
+    """A topic with the configs that it would have, and the unhandled records that these delete."""
 
     topic: Topic
     warnings: list[str]
@@ -77,5 +79,5 @@ async def plan_config_change(
     cluster: Cluster, name: str, put: Mapping[str, ConfigValue], unset: Collection[str]
 ) -> ConfigPlan:
     """Return what `topics.alter_configs` would do with the same arguments. Raises if it would be refused."""
-    topic = await topics.alter_configs(cluster, name, put, unset, dry_run=True)
-    return ConfigPlan(topic, await describe_effects(cluster, "configure", name, after=topic))
+    after = await topics.alter_configs(cluster, name, put, unset, dry_run=True)
+    return ConfigPlan(after, await describe_config_change(cluster, await find_topic(cluster, name), after))

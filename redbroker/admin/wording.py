@@ -23,6 +23,11 @@ def format_duration(seconds: float) -> str:
     return f"{minutes} m {whole_seconds} s"
 
 
+def format_duration_ms(time_ms: int) -> str:
+    """Format milliseconds: 1 becomes `1 ms`, and 90,000 becomes `1 m 30 s`."""
+    return f"{time_ms} ms" if 0 < time_ms < 1_000 else format_duration(time_ms / 1_000)
+
+
 def format_size(nbytes: float) -> str:
     """Format bytes with a binary unit: `1536` becomes `1.5 KiB`."""
     amount = nbytes

@@ -25,8 +25,9 @@ from redbroker.cli.shared import (
     Format,
     FormatOption,
     StorageOption,
+    YesOption,
+    confirm_losses,
     parse_pairs,
-    print_warnings,
     run_with_engine,
 )
 from redbroker.engine.storage_url import format_storage_name
@@ -57,12 +58,16 @@ def command(
     unset: UnsetOption = [],  # noqa: B006
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
     """Show or change the configs of a group, or the broker configs that are set (see `cluster config`)."""
     changes = parse_pairs(assignments, "--set")
     if group:
         check_unquoted(group, "--group")
+    settings = load_redis_settings(storage)
+    if group is None and not _confirm_broker_configs(settings, changes, unset, yes=yes, dry_run=dry_run):
+        return
 
     async def change_configs(engine: Engine) -> dict[str, str]:
         """Change the configs of the group, or else those of the broker. Return all that are set afterwards."""
@@ -72,7 +77,7 @@ def command(
         await engine.topics.configs.change_group(group, without_units(changes), unset, validate_only=dry_run)
         return after
 
-    configs = run_with_engine(load_redis_settings(storage), change_configs)
+    configs = run_with_engine(settings, change_configs)
     if dry_run and output is Format.TEXT:
         print("dry run: nothing was changed. The configs would be:")
     rows = [{"config": name, "value": value} for name, value in sorted(configs.items())]
@@ -88,6 +93,7 @@ def configure_cluster(
     ] = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
     """Show or change the rules of the cluster and other broker configs. They apply to all workers and apps at once."""
@@ -99,6 +105,8 @@ def configure_cluster(
     unset_names = {to_config_name(name) for name in unset}
     changes = {name: value for name, value in loaded.items() if name not in unset_names}
     changes |= parse_pairs(assignments, "--set")
+    if not _confirm_broker_configs(settings, changes, unset, yes=yes, dry_run=dry_run):
+        return
 
     async def change_configs(engine: Engine) -> tuple[dict[str, str], dict[str, str], Values]:
         """Change the broker configs, and return them as they were before and as they are after the change.
@@ -178,16 +186,35 @@ def _report_ignored_names(names: list[str]) -> None:
             )
 
 
+def _confirm_broker_configs(
+    settings: Settings, raw_changes: Mapping[str, str], unset: list[str], *, yes: bool, dry_run: bool
+) -> bool:
+    """Warn of what new defaults do to the existing topics, and return whether to go on. Raises for a wrong config."""
+    from redbroker.admin.config_effects import describe_config_change
+    from redbroker.admin.over_redis import OverRedis
+
+    async def load_warnings(engine: Engine) -> list[str]:
+        configs = await _change_broker_configs(engine, raw_changes, unset, dry_run=True)
+        cluster = OverRedis(engine, ADMIN_EXTENSIONS)
+        defaults = resolve_topic_defaults(configs, build_static_configs(engine.settings))
+        warnings = []
+        for _, topic in sorted(engine.topics.all().items()):
+            after = replace(topic, defaults=defaults)
+            warnings += await describe_config_change(cluster, topic, after, broker_configs_after=configs)
+        return warnings
+
+    warnings = run_with_engine(settings, load_warnings) if raw_changes or unset else []
+    return confirm_losses("change the configs of the cluster", warnings, yes=yes, dry_run=dry_run)
+
+
 async def _change_broker_configs(
     engine: Engine, raw_changes: Mapping[str, str], unset: list[str], *, dry_run: bool
 ) -> dict[str, str]:
     """Change broker configs, unless this is a dry run. Return all that are set after the change.
 
-    It warns of what the new defaults do to existing topics. Raises INVALID_CONFIG for an unknown name or a wrong value.
+    Raises INVALID_CONFIG for an unknown name or a wrong value.
     """
     from redbroker.admin.config_files import parse_broker_configs, to_config_name
-    from redbroker.admin.effects import describe_effects
-    from redbroker.admin.over_redis import OverRedis
 
     changes = parse_broker_configs(raw_changes)
     unset = [to_config_name(name) for name in unset]
@@ -197,12 +224,6 @@ async def _change_broker_configs(
         raise KafkaError(
             ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{suggest_similar_name(name, BROKER_CONFIGS)}"
         )
-    await engine.topics.configs.change_broker(changes, unset, validate_only=True)
-    cluster = OverRedis(engine, ADMIN_EXTENSIONS)
-    defaults = resolve_topic_defaults(after, build_static_configs(engine.settings))
-    if changes or unset:
-        for name, topic in sorted(engine.topics.all().items()):
-            print_warnings(await describe_effects(cluster, "configure", name, after=replace(topic, defaults=defaults)))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
     return _hide_unknown_values(after)
 

@@ -7,11 +7,12 @@ import enum
 import json
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from redbroker.admin.losses import has_losses
 from redbroker.admin.names import check_single_name
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base.command_lines import continue_message
@@ -173,6 +174,17 @@ def check_selection(how_to_name: str, names: object, *, select_all: bool, cause:
         raise UsageError(f"name {how_to_name}, or choose them with either --all or --cause")
     if cause is not None and not cause.strip():
         raise UsageError("--cause is empty; fix: give a part of the cause, or use --all")
+
+
+def confirm_losses(sentence: str, warnings: Sequence[str], *, yes: bool, dry_run: bool) -> bool:
+    """Print the warnings about a change. Return False if it loses unhandled records, and the user declines.
+
+    A dry run goes on without a question. Raises `UsageError` if there is no terminal to ask on.
+    """
+    print_warnings(warnings)
+    if dry_run or not has_losses(warnings):
+        return True
+    return confirm(f"{sentence}, which deletes unhandled records", yes=yes, dry_run=False)
 
 
 def confirm(

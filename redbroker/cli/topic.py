@@ -27,6 +27,7 @@ from redbroker.cli.shared import (
     YesOption,
     add_storage_name,
     confirm,
+    confirm_losses,
     parse_pairs,
     print_warnings,
     run_with_cluster,
@@ -352,22 +353,28 @@ def config(
     with_defaults: Annotated[bool, typer.Option("--all", "-a", help="Show defaults, too.")] = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Show a topic's configs, or change them with --set and --unset."""
+    """Show a topic's configs, or change them with --set and --unset. It asks before unhandled records are deleted."""
     from redbroker.admin.topic_plans import plan_config_change
 
     changes = parse_pairs(assignments, "--set")
     settings = load_cluster_settings(storage)
 
+    plan = None
+    if changes or unset:
+        plan = run_with_cluster(settings, lambda cluster: plan_config_change(cluster, name, changes, unset))
+        if not confirm_losses(f"change the configs of {name}", plan.warnings, yes=yes, dry_run=dry_run):
+            return
+
     async def change_and_load_configs(cluster: Cluster) -> Sequence[dict[str, Any]]:
-        topic = await find_topic(cluster, name)
-        if changes or unset:
-            plan = await plan_config_change(cluster, name, changes, unset)
-            print_warnings(plan.warnings)
+        if plan is None:
+            topic = await find_topic(cluster, name)
+        elif dry_run:
             topic = plan.topic
-            if not dry_run:
-                topic = await admin.alter_configs(cluster, name, changes, unset)
+        else:
+            topic = await admin.alter_configs(cluster, name, changes, unset)
         entries = await admin.load_configs(cluster, topic, readable=output is Format.TEXT)
         return [
             {"config": entry.name, "value": entry.value, "source": entry.source.name.lower().replace("_", " ")}

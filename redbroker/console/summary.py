@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.admin.folding import fold_lag_rows
 from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.topics import describe_configs_for_people
-from redbroker.admin.wording import format_duration, format_size
+from redbroker.admin.wording import format_duration_ms, format_size
 from redbroker.console.access import Permission
 from redbroker.console.history import TopicState
 from redbroker.settings.kafka_configs.types import LONG_MAX
@@ -46,11 +46,6 @@ def select_lag_rows(lag_rows: Sequence[LagRow], user: ConsoleUser, topic: str) -
     # A retry topic has no folded row, so it keeps its own.
     folded_rows = {row["group"]: row for row in fold_lag_rows(rows_of_readers) if row["topic"] == topic}
     return sorted({**own_rows, **folded_rows}.values(), key=rank_by_lag)
-
-
-def format_duration_ms(time_ms: int) -> str:
-    """Format milliseconds: 1 becomes `1 ms`, and 90,000 becomes `1 m 30 s`."""
-    return f"{time_ms} ms" if 0 < time_ms < 1_000 else format_duration(time_ms / 1_000)
 
 
 def describe_retention(configs: Mapping[str, str]) -> list[str]:

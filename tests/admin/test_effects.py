@@ -79,7 +79,7 @@ CASES = {
     "no-group": Case("group delete Q --yes", Admin.delete_group, "/group/delete?name=Q", "/group/delete"),
     "no-topic": Case("topic delete Q --yes", Admin.delete_topic, "/topics/Q/change", "/topics/Q/delete", {"name": "Q"}),
     "retention": Case(
-        "topic config Q --set retention.ms=1",
+        "topic config Q --set retention.ms=1 --yes",
         lambda admin, name: admin.alter_configs(name, {"retention.ms": 1}),
         "/topics/Q/configs?edit=retention.ms",
         "/topics/Q/configs",

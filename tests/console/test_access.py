@@ -215,7 +215,8 @@ def test_with_few_permissions_no_page_has_a_number_of_others(valkey: Server) -> 
         wait_until(lambda: "billing" in as_alice(site, "GET", "/").text)
         assert as_alice(site, "GET", "/charts/lag?group=billing").json() == [[], [], []], "a sum with other topics"
         text = " ".join(re.sub(r"<[^>]+>", " ", as_alice(site, "GET", "/group/delete?name=billing").text).split())
-        assert "its position in 1 partition of orders. It has not read 1 message yet." in text
+        assert "its position in 1 partition of orders." in text
+        assert "has not handled 1 record of orders." in text
         assert "The group also loses its position in topics that you may not see." in text
         letter = as_alice(site, "GET", "/dead-letters/orders.dlq/0/0").text
         assert "salaries:0:0" in letter, "the letter itself has this name"

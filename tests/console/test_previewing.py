@@ -193,9 +193,9 @@ def test_each_dry_run_has_the_number_and_the_warnings_of_its_page(shop: Site) ->
             warned_commands.append(" ".join(operation.words.split()[:2]))
     assert set(warned_commands) == {"group delete", "group forget-topic", "topic trim", "topic delete"}
 
-    dry_run = command("topic", "config", RETRY_TOPIC, "--set", "retention.bytes=1000000", "--dry-run")
+    dry_run = command("topic", "config", RETRY_TOPIC, "--set", "retention.ms=1", "--dry-run")
     [warning] = list_warnings(dry_run.err)
-    response = shop.post(f"/topics/{RETRY_TOPIC}/configs", config="retention.bytes", value="1000000", seen="")
+    response = shop.post(f"/topics/{RETRY_TOPIC}/configs", config="retention.ms", value="1")
     assert warning in response.text
 
 

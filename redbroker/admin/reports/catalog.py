@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.memory import MemoryReport
     from redbroker.admin.reports.progress import Progress
     from redbroker.admin.reports.reruns import RerunTopics
+    from redbroker.admin.reports.retention import OverdueLettersRow
     from redbroker.admin.reports.services import ServiceMap
     from redbroker.admin.reports.skipped import LedgerRow
     from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
@@ -51,18 +52,25 @@ TOPIC_DELAYED_PAGE: Report[DelayedPage] = Report("topic.delayed_page")
 """The next delayed events of a partition. It needs the option `partition`, and takes `after`."""
 TOPIC_ERASED_MS: Report[int] = Report("topic.erased_ms")
 """When a key was last erased from the topic, or 0."""
+TOPIC_LOCAL_STARTS: Report[list[int]] = Report("topic.local_starts")
+"""For each partition, the offset before which only the bucket has its records."""
 TOPIC_MARKS: Report[list[list[str]]] = Report("topic.marks")
 """For each partition, the offsets of the closed and of the dismissed dead letters, in the format of `OffsetRanges`."""
+TOPIC_OVERDUE_LETTERS: Report[list[OverdueLettersRow]] = Report("topic.overdue_letters")
+"""The dead letters from this topic that only stay because they are open."""
 TOPIC_PARTITIONS: Report[list[PartitionState]] = Report("topic.partitions")
 TOPIC_READERS: Report[DeclarationsReport | None] = Report("topic.readers")
 """`DECLARATIONS` for one topic. It is None, and cheap, if no app has declared that it reads the topic."""
 TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
 """The offsets of the closed dead letters of each partition."""
+TOPIC_STARTS_BY_SIZE: Report[list[int]] = Report("topic.starts_by_size")
+"""For each partition, the first offset that would stay with the option `bytes` as retention.bytes."""
 TOPIC_THINNED: Report[list[tuple[int, int, int]]] = Report("topic.thinned")
 """Each partition that retention has thinned, with the fields of `Thinned`."""
 TOPIC_UNHANDLED: Report[list[UnhandledRow]] = Report("topic.unhandled")
 """The groups of handlers and the stream applications that are behind in the topic."""
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
+"""With the option `all_readers`, it also has ordinary groups, and the dead letters of handlers."""
 ALL_TOPICS_DELAYED_EVENTS: Report[DelayedMatches] = Report("topics.delayed_events")
 """The delayed events that contain one of the option `needles`."""
 ALL_QUEUES_DELAYED: Report[DelayedMatches] = Report("queues.delayed")

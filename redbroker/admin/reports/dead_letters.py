@@ -163,6 +163,26 @@ async def load_group_dead_letters(engine: Engine, request: ReportRequest) -> lis
     ]
 
 
+async def count_open_letters(engine: Engine, topic: Topic, ranges: Sequence[PartitionRange]) -> Counter[Failure | None]:
+    """Count the open dead letters in ranges of offsets that a topic has. None is the key of those that are not read."""
+    memory = _memories.setdefault(engine, _Memory())
+    letters: list[_Letters] = []
+    async with memory.lock:
+        if not await _load_topic_rows(engine, topic, LogSurvey(engine.log, engine.status), memory):
+            return Counter()
+        for partition, start, end in ranges:
+            scan = memory.scans.get(topic, {}).get(partition, _Scan())
+            letters += [letter for offset, letter in scan.letters_by_offset.items() if start <= offset < end]
+            unread_start = max(start, scan.next_offset)
+            if unread_start < end:
+                states = await load_partition_letter_states(engine.storage, engine.log.partitions.get(topic, partition))
+                letters.append(await _count_open(engine, topic, (partition, unread_start, end), states.closed))
+    counts = Counter[Failure | None]()
+    for letter in await _follow_renames(engine, letters):
+        counts[letter.failure] += letter.open
+    return +counts  # without zeros
+
+
 def select_visible_dead_letters(rows: Iterable[DeadLetterRow], request: ReportRequest) -> list[DeadLetterRow]:
     """Return the rows of the topics that the reader may read, sorted. Groups that it may not see become None."""
     visible_rows: dict[tuple[str, str], DeadLetterRow] = {}

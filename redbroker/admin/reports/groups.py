@@ -11,6 +11,7 @@ from redbroker.admin.reports.lag import drop_hidden_topics
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.reports.skipped import SkippedRow, count_skipped
 from redbroker.admin.reports.waiting_keys import WaitingKeyRow, build_key_rows, count_keys, load_reports
+from redbroker.admin.services import find_last_services
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.lag_types import NotDue
@@ -42,6 +43,8 @@ class GroupOffsets(TypedDict):
     """The topic, the partition and the offset. In a response of a worker, each is a list."""
     internal: list[str]
     """The repartition topics and changelogs of a streams group."""
+    services: NotRequired[dict[str, str]]
+    """By topic, the service that has last read it with this group."""
 
 
 class GroupPartitionRow(TypedDict):
@@ -134,7 +137,9 @@ async def load_offsets(engine: Engine, request: ReportRequest) -> GroupOffsets |
     internal_topics = []
     if _is_streams_group(group):
         internal_topics = sorted(filter(request.sees_topic, group.topology.internal_topics))
-    return {"share": isinstance(group, ShareGroup), "offsets": offsets, "internal": internal_topics}
+    services = {topic: service for topic, service in find_last_services(group).items() if request.sees_topic(topic)}
+    is_share_group = isinstance(group, ShareGroup)
+    return {"share": is_share_group, "offsets": offsets, "internal": internal_topics, "services": services}
 
 
 async def load_committed_offsets(engine: Engine, name: str, group: Group | None) -> Mapping[TopicPartition, Committed]:

@@ -12,6 +12,7 @@ from redbroker.admin.reports.expiring import Expiring, Held, find_kept_topics, l
 from redbroker.admin.reports.lag import LagRow, index_own_lags
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.reports.skipped import Skips, load_skips
+from redbroker.admin.services import find_last_services
 from redbroker.base.client_names import name_kafka_client
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
@@ -24,7 +25,6 @@ from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.reports.key_reports import KeyReport
 from redbroker.engine.reports.service_reports import SeenReport, load_reports
 from redbroker.engine.rules.assigned_group import AssignedGroup
-from redbroker.engine.rules.consumer_group import ConsumerGroup
 from redbroker.engine.rules.later_group import LaterGroup
 from redbroker.engine.rules.reconciliation import Member, get_label
 from redbroker.engine.rules.reservation import is_placeholder
@@ -251,7 +251,7 @@ async def _load_group(
     return GroupFacts(
         lags=lags,
         members=members,
-        last_services=_find_last_services(group),
+        last_services=find_last_services(group),
         outages=outages,
         skips=await load_skips(engine, group_lag),
         expiring=await load_expiring(engine, group_lag, now_ms),
@@ -306,15 +306,3 @@ def _describe_member(name: str, group: Group, member: Any, read_topics: Sequence
         return LivingMember(member.id, label.service, "sdk", label.process, topics)
     service = name_kafka_client(member.client_id, fallback=name)
     return LivingMember(member.id, service, "kafka", member.client_host.removeprefix("/"), topics)
-
-
-def _find_last_services(group: Group) -> dict[str, str]:
-    """Return by topic the service that a group has last had there, also if its members are dead."""
-    services: dict[str, str] = {}
-    if isinstance(group, AssignedGroup):
-        for member in group.members.values():
-            if member.label is not None:
-                services |= dict.fromkeys(group.subscribed_names(member), member.label.service)
-    if isinstance(group, ConsumerGroup):
-        services |= {topic: service for topic, (service, _) in group.handlers.items()}
-    return services

@@ -2,18 +2,22 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 
+from redbroker.admin.reports.dead_letters import count_open_letters
 from redbroker.admin.reports.topics import (
     count_records_in_ranges,
     load_reading_applications,
     require_topic,
     require_valid_ranges,
 )
-from redbroker.base.errors import value_or_raise
+from redbroker.admin.services import find_last_services
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, list_retry_stems, may_be_stem, read_retry_source
 from redbroker.base.types import TopicPartition
+from redbroker.engine.groups.lag import find_owed_topics
+from redbroker.engine.janitor.open_letters import keeps_letters_from
 from redbroker.engine.log.dead_letter_states import load_partition_letter_states
 from redbroker.engine.metadata.configs import DLQ, queue_of
 from redbroker.engine.rules.share_group import ShareGroup
@@ -23,11 +27,13 @@ if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange, ReportRequest
     from redbroker.admin.reports.extensions import ReportExtensions
     from redbroker.engine import Engine
+    from redbroker.engine.groups.lag_types import GroupLag
     from redbroker.engine.metadata.topic import Topic
 
-WorkKind = Literal["jobs", "letters", "retries", "source", "internal"]
+WorkKind = Literal["jobs", "letters", "retries", "source", "internal", "records", "failures"]
 """What the records of a topic are to their owner: the jobs or dead letters of a queue, the retries of a group, or the
-source topic or an internal topic of a stream application."""
+source topic or an internal topic of a stream application. With the option `all_readers`, there are also the records
+that any other group reads, and the failures of handlers, which are their dead letters."""
 
 
 class WorkRow(TypedDict):
@@ -38,6 +44,10 @@ class WorkRow(TypedDict):
 
     kind: WorkKind
     owner: str | None
+    """It is empty for dead letters whose group is not known."""
+    service: NotRequired[str]
+    owed: NotRequired[int]
+    """Those of the open records that the default retention keeps. It needs the option `all_readers`."""
     begins_at_end: NotRequired[bool]
     """Whether a share group with this name would skip the existing records if it had no offsets."""
     open: NotRequired[int]
@@ -63,13 +73,90 @@ async def load_work(engine: Engine, extensions: ReportExtensions, request: Repor
     """Return a row for each queue, group or application that has work in a topic, counted in the requested ranges."""
     topic = await require_topic(engine, request)
     require_valid_ranges(topic, request.ranges)
+    owners = await _find_owners(engine, extensions, topic.name)
+    if not owners and "all_readers" not in request.options:
+        return []
+    ranges = await _limit_to_logs(engine, topic, request.ranges)
     rows: list[WorkRow] = []
-    for kind, owner in await _find_owners(engine, extensions, topic.name):
-        if request.sees_group(owner):
-            rows.append(await _load_row(engine, extensions, kind, owner, topic, request.ranges))
-        else:
-            rows.append({"kind": kind, "owner": None})
+    for kind, owner in owners:
+        rows.append(await _load_row(engine, extensions, kind, owner, topic, ranges))
+    if "all_readers" in request.options:
+        rows = await _add_all_readers(engine, topic, ranges, rows)
+    return [
+        row if not row["owner"] or request.sees_group(row["owner"]) else {"kind": row["kind"], "owner": None}
+        for row in rows
+    ]
+
+
+async def _limit_to_logs(engine: Engine, topic: Topic, ranges: Sequence[PartitionRange]) -> list[PartitionRange]:
+    """Return the ranges with only the offsets that consumers can read."""
+    results = await engine.log.bounds([(topic, partition) for partition, _, _ in ranges], fail_fast=True)
+    stored_ranges = []
+    for (partition, start, end), bounds in zip(ranges, map(value_or_raise, results), strict=True):
+        stored_ranges.append((partition, max(start, bounds.log_start_offset), min(end, bounds.high_watermark)))
+    return stored_ranges
+
+
+async def _add_all_readers(
+    engine: Engine, topic: Topic, ranges: Sequence[PartitionRange], own_rows: Sequence[WorkRow]
+) -> list[WorkRow]:
+    """Return the rows and those of all other groups with unhandled records, each with `owed` and `service`."""
+    names = sorted(group.name for group in await engine.groups.list())
+    group_lags = dict(zip(names, map(value_or_raise, await engine.lags.read(names)), strict=True))
+    rows = list(own_rows)
+    counted_groups = {row["owner"] for row in own_rows if row["kind"] != "letters"}
+    for name, group_lag in group_lags.items():
+        if name not in counted_groups and (count := await _count_unhandled(engine, name, group_lag, topic, ranges)):
+            rows.append({"kind": "records", "owner": name, "open": count})
+    if not any(row["kind"] in ("jobs", "letters", "retries") for row in own_rows):
+        rows += await _load_failure_rows(engine, topic, ranges)
+    for row in rows:
+        _add_group_facts(engine, row, topic.name, group_lags)
     return rows
+
+
+def _add_group_facts(engine: Engine, row: WorkRow, topic: str, group_lags: Mapping[str, GroupLag]) -> None:
+    """Add `owed` and `service` to a row, in place."""
+    owner = row["owner"] or ""
+    group_lag = group_lags.get(owner)
+    if row["kind"] == "letters" and keeps_letters_from(engine.topics, owner):
+        row["owed"] = row["open"]
+    if group_lag is None or group_lag.group is None:
+        return
+    if row["kind"] not in ("letters", "failures") and topic in find_owed_topics(group_lag):
+        row["owed"] = row["open"]
+    services = find_last_services(group_lag.group)
+    row["service"] = services.get(topic) or min(services.values(), default="")
+
+
+async def _count_unhandled(
+    engine: Engine, name: str, group_lag: GroupLag, topic: Topic, ranges: Sequence[PartitionRange]
+) -> int:
+    """Count the records in these ranges that a group has yet to handle. It is 0 if the group has left the topic."""
+    kind: WorkKind = "jobs" if isinstance(group_lag.group, ShareGroup) else "records"
+    count = 0
+    for partition, start, end in ranges:
+        lag = group_lag.partitions.get(TopicPartition(topic.name, partition))
+        if isinstance(lag, KafkaError):
+            raise lag
+        if lag is None or not lag.records or lag.not_due in ("left", "renamed"):
+            continue
+        first_needed = max(start, lag.first_offset, lag.wanted_from)
+        if first_needed < end:
+            count += (await _count_work(engine, kind, name, topic, (partition, first_needed, end))).open
+    return count
+
+
+async def _load_failure_rows(engine: Engine, topic: Topic, ranges: Sequence[PartitionRange]) -> list[WorkRow]:
+    """Return a row for each group whose handlers have open dead letters in these ranges."""
+    rows: dict[str, WorkRow] = {}
+    for failure, count in (await count_open_letters(engine, topic, ranges)).items():
+        group = failure.group if failure else ""
+        row = rows.setdefault(group, {"kind": "failures", "owner": group, "open": 0, "owed": 0})
+        row["open"] += count
+        if failure and keeps_letters_from(engine.topics, failure.source):
+            row["owed"] += count
+    return [rows[group] for group in sorted(rows)]
 
 
 async def _load_row(
@@ -82,13 +169,7 @@ async def _load_row(
 ) -> WorkRow:
     """Count the unfinished and the finished records of one queue, group or application in these ranges of a topic."""
     configs = engine.topics.configs
-    results = await engine.log.bounds([(topic, partition) for partition, _, _ in ranges], fail_fast=True)
-    all_counts = []
-    for (partition, start, end), result in zip(ranges, results, strict=True):
-        bounds = value_or_raise(result)
-        # Limit the range to the offsets that the log has.
-        stored_range = (partition, max(start, bounds.log_start_offset), min(end, bounds.high_watermark))
-        all_counts.append(await _count_work(engine, kind, owner, topic, stored_range))
+    all_counts = [await _count_work(engine, kind, owner, topic, offsets) for offsets in ranges]
     # Schedules belong to the whole topic, so they are counted only once, for partition 0.
     schedule_count = 0
     if kind == "jobs" and any(partition == 0 for partition, _, _ in ranges):

@@ -20,10 +20,10 @@ from redbroker.admin.groups import (
     require_no_streams,
 )
 from redbroker.admin.lookups import get_topic
+from redbroker.admin.losses import format_losses, has_losses
 from redbroker.admin.moments import parse_time_ms
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.lag import get_unfinished
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
@@ -154,7 +154,10 @@ def parse_partitions(field_value: str, count: int) -> list[int]:
             raise UsageError(
                 f"{word!r} is not a partition of this topic: use numbers from 0 to {count - 1}, as in 0,3-5."
             )
-        partitions.update(range(int(match["first"]), last + 1))
+        first = int(match["first"])
+        if first > last:
+            raise UsageError(f"The range {word} is reversed: write the lower number first, as in 3-5.")
+        partitions.update(range(first, last + 1))
     return sorted(partitions) if partitions else list(range(count))
 
 
@@ -199,7 +202,7 @@ def _parse_plan(plan_json: str) -> list[Move]:
     return moves
 
 
-async def show_delete(request: Request) -> Response:
+async def show_delete(request: Request, *, is_outdated: bool = False) -> Response:
     """Show what the deletion of a group would lose, or why it cannot be deleted: `/group/delete?name=G`."""
     cluster = get_cluster(request)
     user = get_user(request)
@@ -211,14 +214,15 @@ async def show_delete(request: Request) -> Response:
     except (UsageError, KafkaError) as error:
         return render_page(request, "groups/group_delete.html", group=group, blocked=format_error(error))
     visible_partitions = {partition for partition in plan.partitions if user.sees_topic(partition.topic)}
-    visible_rows = [row for row in group["partitions"] if (row["topic"], row["partition"]) in visible_partitions]
     return render_page(
         request,
         "groups/group_delete.html",
+        is_outdated=is_outdated,
         group=group,
         count=len(visible_partitions),
         topics=sorted({partition.topic for partition in visible_partitions}),
-        lag=sum(map(get_unfinished, visible_rows)),
+        has_lag=any(row["lag"] for row in group["partitions"]),
+        losses=format_losses(plan.warnings),
         others=len(visible_partitions) < len(plan.partitions),
         blocked="",
         effects=plan.warnings,
@@ -233,7 +237,12 @@ async def delete_group(request: Request) -> Response:
     With `&retry_topics=1`, its retry topics are deleted, too, unless more than `&waiting=N` records wait there.
     """
     name = request.query_params.get("name", "")
+    form = await read_form(request)
     try:
+        if "losses" in form:
+            plan = await plan_group_deletion(get_cluster(request), [name], with_retry_topics=False)
+            if has_losses(plan.warnings, confirmed=form["losses"]):
+                return await show_delete(request, is_outdated=True)
         if "retry_topics" in request.query_params:
             shown_count = request.query_params.get("waiting", "")
             lost_max = int(shown_count) if re.fullmatch(r"[0-9]{1,19}", shown_count) else 0

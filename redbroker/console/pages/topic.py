@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.effects import describe_effects
+from redbroker.admin.config_effects import describe_config_risks
+from redbroker.admin.losses import format_losses, has_losses
 from redbroker.admin.reports.delayed_events import summarize_partitions
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.admin.topic_plans import plan_config_change
 from redbroker.admin.topics import alter_configs, describe_configs_for_people
-from redbroker.admin.wording import format_size
+from redbroker.admin.wording import format_duration_ms, format_size
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user, load_topic
@@ -20,7 +21,6 @@ from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
 from redbroker.console.pages.streams import load_visible_applications
 from redbroker.console.rendering import render_page
-from redbroker.console.summary import format_duration_ms
 from redbroker.engine.health.status import COUNT_CALLS_MAX
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import INT_MAX, LONG_MAX, ConfigSource
@@ -100,16 +100,15 @@ async def show_configs(request: Request) -> Response:
     topic = await load_topic(request, Permission.DESCRIBE_CONFIGS_TOPIC)
     edited = request.query_params.get("edit", "")
     can_delete_messages = edited in ("retention.ms", "retention.bytes", "cleanup.policy")
-    warnings = await describe_effects(get_cluster(request), "configure", topic.name) if can_delete_messages else []
+    warnings = await describe_config_risks(get_cluster(request), topic) if can_delete_messages else []
     return await render_configs(request, edited=edited, warnings=warnings)
 
 
 async def change_config(request: Request) -> Response:
     """Set a config of a topic, or use its default again: `POST /topics/NAME/configs`.
 
-    A change that would harm jobs or stream applications must be confirmed. The form is then shown again with the
-    warnings, and its hidden field `seen` records the change that they are about. If the form comes back with the same
-    change as in `seen`, the change is applied. A form without the field `seen` needs no confirmation.
+    A change that deletes unhandled records must be confirmed. The form is then shown again with the warnings. Its
+    hidden field `seen` has the change that they are about, and `losses` says whose records they have named.
     """
     topic = await load_topic(request, Permission.ALTER_CONFIGS_TOPIC, change=True)
     form = await read_form(request)
@@ -121,11 +120,13 @@ async def change_config(request: Request) -> Response:
     configs_to_unset = [name] if uses_default else []
     change = "default" if uses_default else f"={value}"
     try:
-        is_confirmed = form.get("seen", change) == change
-        if not is_confirmed:
-            plan = await plan_config_change(cluster, topic.name, configs_to_set, configs_to_unset)
-            if plan.warnings:
-                return await render_configs(request, edited=name, value=value, warnings=plan.warnings, seen=change)
+        plan = await plan_config_change(cluster, topic.name, configs_to_set, configs_to_unset)
+        confirmed = form.get("losses", "") if form.get("seen") == change else ""
+        if has_losses(plan.warnings, confirmed=confirmed):
+            losses = format_losses(plan.warnings)
+            return await render_configs(
+                request, edited=name, value=value, warnings=plan.warnings, seen=change, losses=losses
+            )
         await alter_configs(cluster, topic.name, configs_to_set, configs_to_unset)
     except KafkaError as error:
         if name not in TOPIC_CONFIGS:  # the page has no form for it that could show the error

@@ -8,6 +8,7 @@ from starlette.routing import Route
 
 from redbroker.admin import partitions, topics
 from redbroker.admin.cluster import RefusedError
+from redbroker.admin.losses import format_losses, has_losses
 from redbroker.admin.positions import Position
 from redbroker.admin.topic_plans import plan_topic_deletion, plan_trim
 from redbroker.admin.topics import load_all_bounds
@@ -81,12 +82,14 @@ async def render_change_forms(
     topic = await load_topic(request)
     cluster = get_cluster(request)
     user = get_user(request)
+    deletion = await plan_topic_deletion(cluster, [topic])
     return render_page(
         request,
         "topics/topic_change.html",
         get_http_status(error),
         topic=topic,
-        deletion=await plan_topic_deletion(cluster, [topic]),
+        deletion=deletion,
+        losses=format_losses(deletion.warnings),
         **page_values,
         may_grow=user.may_change(Permission.ALTER_TOPIC, topic.name),
         may_delete=user.may_change(Permission.DELETE_TOPIC, topic.name),
@@ -162,7 +165,13 @@ async def delete_topic(request: Request) -> Response:
         error = UsageError(f"Nothing was deleted. Type {topic.name} to confirm.")
         return await render_change_forms(request, failed="topic", error=error)
     require_same_topic(topic, form)
-    await topics.delete_topic(get_cluster(request), topic.name)
+    cluster = get_cluster(request)
+    if "losses" in form:
+        plan = await plan_topic_deletion(cluster, [topic])
+        if has_losses(plan.warnings, confirmed=form["losses"]):
+            error = UsageError("Nothing was deleted, because more would be lost than this page has shown. Look again.")
+            return await render_change_forms(request, failed="topic", error=error)
+    await topics.delete_topic(cluster, topic.name)
     return RedirectResponse(f"/topics?result={topic.name}", 303)
 
 

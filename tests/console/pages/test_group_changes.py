@@ -165,9 +165,77 @@ def test_a_person_resets_a_group_and_sees_the_consumer_read_again(site: Site, ta
 
 def test_a_group_is_deleted_after_a_page_that_shows_what_is_lost(site: Site) -> None:
     shown = site.text("/group/delete?name=billing")
-    assert "loses its position in 2 partitions of orders. It has not read 20 messages yet." in shown
+    assert "loses its position in 2 partitions of orders." in shown
+    assert "Group billing has not handled 20 records of orders." in shown
     assert site.post("/group/delete?name=billing").headers["location"] == "/groups?result=billing"
     assert site.get("/group?name=billing").status_code == 404
+
+
+def test_a_group_with_a_lag_in_a_partition_without_a_commit_has_not_read_everything(site: Site, tab: Any) -> None:
+    async def send(connection: Connection) -> None:
+        async with Admin(connection) as admin, Producer(connection) as producer:
+            await admin.add_partitions("orders", 3)
+            for _ in range(8):
+                await producer.send("orders", b"new", partition=2)
+
+    commits = [Commit("orders", 0, 20), Commit("orders", 1, 20)]
+    site.run(lambda connection: connection.engine.offsets.commit("billing", commits))
+    tab.goto("/group/delete?name=billing")
+    tab.get_by_text("It has read everything.").wait_for()
+    site.run(send)
+    tab.get_by_role("button", name="Delete the group").click()
+    tab.get_by_text("Nothing was deleted").wait_for()
+    shown = tab.locator("main").inner_text()
+    assert "Group billing has not handled 8 records of orders." in shown
+    assert "read everything" not in shown
+    tab.get_by_role("button", name="Delete the group").click()
+    tab.wait_for_url("**/groups?*")
+    assert site.get("/group?name=billing").status_code == 404
+
+
+def test_a_reversed_range_is_refused(site: Site) -> None:
+    shown = site.text("/group/seek?name=billing&topic=orders&partitions=1-0&to=end")
+    assert "The range 1-0 is reversed" in shown
+    assert "Move 2 partitions" not in shown
+
+
+def test_a_change_of_a_topic_asks_only_if_a_group_loses_messages(site: Site, tab: Any) -> None:
+    def save_retention(value: str) -> None:
+        tab.goto("/topics/orders/configs?edit=retention.ms")
+        tab.get_by_role("textbox", name="retention.ms").fill(value)
+        tab.get_by_role("button", name="Save").click()
+
+    async def load_retention(connection: Connection) -> str | None:
+        async with Admin(connection) as admin:
+            return (await admin.configs("orders"))["retention.ms"]
+
+    save_retention("1d")
+    tab.wait_for_url("**/configs#retention.ms")
+    save_retention("30")
+    tab.get_by_text("Group billing has 20 unhandled records of orders. retention.ms=30 deletes 20 of them").wait_for()
+    site.run(lambda connection: connection.engine.offsets.commit("audit", [Commit("orders", 0, 19)]))
+    tab.get_by_role("button", name="Save, and delete them").click()
+    tab.get_by_text("Group audit has 21 unhandled records").wait_for()
+    assert site.run(load_retention) == "86400000"
+    tab.get_by_role("button", name="Save, and delete them").click()
+    tab.wait_for_url("**/configs#retention.ms")
+    assert site.run(load_retention) == "30"
+
+
+def test_deleting_a_topic_covers_only_the_groups_that_the_page_has_named(site: Site, tab: Any) -> None:
+    def delete_topic() -> None:
+        tab.get_by_label("Type the name to confirm").fill("orders")
+        tab.get_by_role("button", name="Delete the topic").click()
+
+    tab.goto("/topics/orders/change?before=10")
+    tab.get_by_text("Group billing loses 2 unhandled records of orders.").wait_for()
+    tab.get_by_text("Group billing loses 20 unhandled records of orders.").wait_for()
+    site.run(lambda connection: connection.engine.offsets.commit("audit", [Commit("orders", 0, 19)]))
+    delete_topic()
+    tab.get_by_text("Group audit loses 21 unhandled records of orders.").wait_for()
+    delete_topic()
+    tab.wait_for_url("**/topics?*")
+    assert site.get("/topics/orders/change").status_code == 404
 
 
 def test_a_user_moves_only_what_the_acls_allow(guarded: Site) -> None:

@@ -46,7 +46,7 @@ async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
     await topics.require_deletable(cluster, names)
     sentences = []
     for name in names:
-        sentences += await describe_effects(cluster, "delete topic", name)
+        sentences += await describe_effects(cluster, "delete topic", name, all_readers=True)
     with suppress(KafkaError):  # a half deleted queue has no snapshot
         if sets := _describe_unfinished_sets(await queue_snapshot(cluster, queue, sets="first")):
             sentences.append(f"Queue {queue} loses {sets}: no final job runs, but members in other queues still do.")
