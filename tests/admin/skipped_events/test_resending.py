@@ -326,7 +326,7 @@ def test_a_compacted_topic_names_an_erasure_as_a_cause(teams: Teams, monkeypatch
     shop = Shop(teams, "erasedtable")
     shop.send("fee", "fee")
     shop.deploy(["added"])
-    teams.redis.out(f"topic config {shop.topic} --set cleanup.policy=compact")
+    teams.redis.out(f"topic config {shop.topic} --set cleanup.policy=compact --yes")
     teams.redis.out(f"topic erase {shop.topic} --key {shop.topic}-1 --yes")
     with shop.run(["added", "fee"]):
         result = teams.redis("group resend-skipped --yes", shop.group)
