@@ -43,4 +43,4 @@ async def list_delayed_events(cluster: Cluster, name: str, *, limit: int, after:
 def decode_delayed_batch(cluster: Cluster, batch: str) -> list[Record]:
     """Return the delayed jobs or events in a batch, which a report has in base64."""
     stored = StoredBatch(base64.b64decode(batch), base_offset=0, next_offset=1, leader_epoch=-1)
-    return Payload.decompress(stored, cluster.decompressed_bytes_max).decode_all()
+    return list(Payload.decompress(stored, cluster.decompressed_bytes_max).decode_all())
