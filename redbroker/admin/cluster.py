@@ -149,7 +149,7 @@ class Cluster(Protocol):
         """Return for each partition the offset and the time of its first record at or after `time_ms`, or None."""
 
     async def count_records(self, topic: Topic, ranges: Sequence[PartitionRange]) -> list[int]:
-        """Count the records that consumers receive in each range. If one cannot be read, count its offsets."""
+        """Count the records that consumers receive in each range. A count is exact, or else an `AtMost`."""
 
     async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]:
         """Read batches of one topic, from the offset of each read on."""

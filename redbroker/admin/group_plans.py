@@ -1,12 +1,13 @@
 """Plans a seek or the deletion of groups. The commands and the console display these plans."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin import group_retries, groups, topics
+from redbroker.admin.counts import count_records_between
 from redbroker.admin.effects import describe_effects, name_owner
-from redbroker.admin.group_positions import load_noted_positions
+from redbroker.admin.group_positions import load_noted_positions, load_read_starts
 from redbroker.admin.history import describe_seek
 from redbroker.admin.losses import Loss
 from redbroker.admin.reports import catalog
@@ -14,18 +15,30 @@ from redbroker.admin.reports.lag import get_unfinished
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.base.units import format_count
-from redbroker.engine.rules.ranges import count_offsets
+from redbroker.engine.rules.group_position import GroupPosition
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.admin.positions import Position
+    from redbroker.engine.metadata.topic import Topic
 
 REPLAY_WARNING = "The records that the group has finished after a waiting one are handled again, too."
 SKIP_WARNING = (
     "This drops {count:,} records that the group has not handled. To make one waiting record a dead letter instead, use"
     " `redbroker group give-up`."
 )
+
+
+class MovedRecords(NamedTuple):
+    """What a move does to the records of one partition. All are 0 if the group has no offset there yet."""
+
+    reread: int = 0
+    skipped: int = 0
+    passed_done: int = 0
+    """The records that it moves past, and that the group has finished."""
+    replayed_done: int = 0
+    """Those of `reread` that the group has finished after its old offset."""
 
 
 class SeekPlan(NamedTuple):
@@ -36,20 +49,35 @@ class SeekPlan(NamedTuple):
     """Whether it moves to the end, so that a queue also loses its delayed jobs."""
     unmoved_retry_topics: list[str]
     warnings: list[str]
-    passed_done_count: int
-    """The number of offsets that it moves past, and that the group has finished."""
-    replayed_done_count: int
-    """The number of finished offsets after the old ones that a move backward, or to the same offset, reads again."""
+    records: list[MovedRecords]
+    """One for each move."""
 
     @property
     def reread_count(self) -> int:
-        """The number of offsets that the group reads again."""
-        return sum(max(0, -(move["change"] or 0)) for move in self.moves) + self.replayed_done_count
+        """The number of records that the group reads again."""
+        return sum(records.reread for records in self.records)
 
     @property
     def skipped_count(self) -> int:
-        """The number of offsets that the group skips."""
-        return sum(max(0, move["change"] or 0) for move in self.moves) - self.passed_done_count
+        """The number of records that the group skips."""
+        return sum(records.skipped for records in self.records)
+
+    @property
+    def passed_done_count(self) -> int:
+        """The number of finished records that the moves pass."""
+        return sum(records.passed_done for records in self.records)
+
+    def list_rows(self) -> list[dict[str, object]]:
+        """Return each move with the numbers of records that it reads again and skips."""
+        return [
+            {**move, "reread": records.reread, "skipped": records.skipped}
+            for move, records in zip(self.moves, self.records, strict=True)
+        ]
+
+    def describe_records(self) -> list[str]:
+        """Return a clause for the records that are read again, and one for those that are skipped, if there are any."""
+        counts = {"read again": self.reread_count, "skipped": self.skipped_count}
+        return [f"{format_count(count, 'record')} will be {fate}" for fate, count in counts.items() if count]
 
 
 async def plan_seek(cluster: Cluster, name: str, position: Position, selectors: Collection[str]) -> SeekPlan:
@@ -69,9 +97,14 @@ async def plan_seek(cluster: Cluster, name: str, position: Position, selectors: 
     warnings = await describe_effects(cluster, "seek", name, offsets, emptied=offsets if removes_delayed else ())
     warnings += await describe_seek(cluster, position, offsets)
     visible_retry_topics = list(filter(caller.sees_topic, retry_topics))
-    passed_done_count, passed_open_count, replayed_done_count = await _count_done(cluster, name, moves)
-    if replayed_done_count:
+    positions = await load_noted_positions(cluster, name) if any(move["from"] is not None for move in moves) else {}
+    records: dict[TopicPartition, MovedRecords] = {}
+    for topic_name in partitions:
+        topic_moves = [move for move in moves if move["topic"] == topic_name]
+        records |= await _count_moved_records(cluster, cluster.get_topics()[topic_name], topic_moves, positions)
+    if any(moved.replayed_done for moved in records.values()):
         warnings.append(REPLAY_WARNING)
+    passed_open_count = sum(moved.skipped for partition, moved in records.items() if partition in positions)
     if passed_open_count > 1:
         warnings.append(SKIP_WARNING.format(count=passed_open_count))
     return SeekPlan(
@@ -79,38 +112,59 @@ async def plan_seek(cluster: Cluster, name: str, position: Position, selectors: 
         removes_delayed=removes_delayed,
         unmoved_retry_topics=visible_retry_topics,
         warnings=warnings,
-        passed_done_count=passed_done_count,
-        replayed_done_count=replayed_done_count,
+        records=[records.get(partition, MovedRecords()) for partition in offsets],
     )
 
 
-async def _count_done(cluster: Cluster, name: str, moves: Sequence[groups.Move]) -> tuple[int, int, int]:
-    """Count three kinds of offsets, in the partitions where a group has finished records after its committed offset.
+async def _count_moved_records(
+    cluster: Cluster, topic: Topic, moves: Sequence[groups.Move], positions: Mapping[TopicPartition, GroupPosition]
+) -> dict[TopicPartition, MovedRecords]:
+    """Count the records of the moves in one topic, for the partitions in which the group has an offset.
 
-    That happens while an earlier record waits for a retry. The counts are: the finished offsets that moves forward
-    pass, the unfinished ones that they skip, and the finished ones after the old offset that the other moves read
-    again.
+    `positions` has those in which it has finished records after that offset, while an earlier one waits for a retry.
     """
-    changes = [(move, move["change"]) for move in moves if move["change"] is not None]
-    positions = await load_noted_positions(cluster, name) if changes else {}
-    passed_count = 0
-    passed_open_count = 0
-    replayed_count = 0
-    for move, change in changes:
-        position = positions.get(TopicPartition(move["topic"], move["partition"]))
-        if position is None or position.done is None:
-            continue
-        read_start = move["to"] - change
-        if change > 0:
-            done_count = count_offsets(position.list_done(read_start, move["to"]))
-            passed_count += done_count
-            passed_open_count += change - done_count
+    old_offsets = {TopicPartition(topic.name, move["partition"]): move["from"] for move in moves}
+    read_starts = await load_read_starts(cluster, {key: old for key, old in old_offsets.items() if old is not None})
+    new_offsets = groups.get_target_offsets(moves)
+
+    # First, all records that a move concerns. Unless it goes forward, it also reads the finished ones again.
+    starts = {}
+    ends = {}
+    for key, read_start in read_starts.items():
+        done = positions[key].done if key in positions else None
+        starts[key.partition] = min(read_start, new_offsets[key])
+        if new_offsets[key] > read_start:
+            ends[key.partition] = new_offsets[key]
         else:
-            # The commit can also say "this key is unfinished from here on", without a number. All offsets from
-            # there on then count as finished.
-            open_count = position.find_open(read_start, position.done.end).listed_count
-            replayed_count += max(0, position.done.end - read_start - open_count)
-    return passed_count, passed_open_count, replayed_count
+            ends[key.partition] = max(read_start, done.end) if done else read_start
+    totals = await count_records_between(cluster, topic, starts, ends)
+
+    # Then those from the old offset on, and the unfinished ones among them: the listed ones, and all of the rest.
+    open_records = {
+        key.partition: positions[key].find_open(read_start, ends[key.partition])
+        for key, read_start in read_starts.items()
+        if key in positions
+    }
+    later_starts = {key.partition: read_start for key, read_start in read_starts.items() if key in positions}
+    later_counts = await count_records_between(cluster, topic, later_starts, ends)
+    rest_starts = {partition: records.rest_start for partition, records in open_records.items()}
+    rest_counts = await count_records_between(cluster, topic, rest_starts, ends)
+
+    moved = {}
+    for key, read_start in read_starts.items():
+        total = totals[key.partition]
+        is_forward = new_offsets[key] > read_start
+        if key not in positions:
+            moved[key] = MovedRecords(skipped=total) if is_forward else MovedRecords(reread=total)
+            continue
+        later_count = later_counts[key.partition]
+        listed_count = min(later_count, open_records[key.partition].listed_count)
+        if is_forward:
+            skipped_count = min(total, listed_count + rest_counts[key.partition])
+            moved[key] = MovedRecords(skipped=skipped_count, passed_done=total - skipped_count)
+        else:  # where it depends on its key whether a record is finished, it counts as finished
+            moved[key] = MovedRecords(reread=total - listed_count, replayed_done=later_count - listed_count)
+    return moved
 
 
 class GroupDeletionPlan(NamedTuple):

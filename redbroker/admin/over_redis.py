@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 from redbroker.admin.applications import load_descriptions
 from redbroker.admin.caller import Caller, ThisProcess
 from redbroker.admin.cluster import Cluster, MovedMeanwhileError
+from redbroker.admin.counts import count_records_between
 from redbroker.admin.giving_up import plan_give_up
 from redbroker.admin.key_requests import store_key_request
 from redbroker.admin.lookups import get_topic
@@ -180,23 +181,23 @@ class OverRedis(Cluster):
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
         """Delete the records before an offset of each partition. Return the new log start offsets, or the errors.
 
-        The old log start offsets are loaded first, so that the audit line can say how many records were deleted.
+        The records are counted first, so that the audit line can say how many were deleted.
         """
-        results = await self.load_bounds(topic, before)
-        old_starts = {}
-        for partition, bounds in zip(before, results, strict=True):
+        starts = {}
+        for partition, bounds in zip(before, await self.load_bounds(topic, before), strict=True):
             if not isinstance(bounds, KafkaError):
-                old_starts[partition] = bounds.log_start_offset
+                starts[partition] = bounds.log_start_offset
+        record_counts = await count_records_between(self, topic, starts, before)
         targets = [(topic, partition, offset) for partition, offset in before.items()]
-        return await self.trim(targets, old_starts)
+        return await self.trim(targets, record_counts)
 
     async def trim(
-        self, targets: Sequence[tuple[Topic, int, int]], old_starts: Mapping[int, int] | None = None
+        self, targets: Sequence[tuple[Topic, int, int]], record_counts: Mapping[int, int] | None = None
     ) -> list[int | KafkaError]:
         """Delete the records before each (topic, partition, offset). Return the new log start offsets, or the errors.
 
-        Each topic gets a line in the audit log. If all targets are of one topic, `old_starts` can have its log start
-        offsets by partition. Then the line also says how many records were deleted.
+        Each topic gets a line in the audit log. If all targets are of one topic, `record_counts` can have the records
+        to delete by partition. Then the line also says how many were deleted.
         """
         results: list[int | KafkaError] = []
         for chunk in split_into_chunks(targets, TRIMMED_AT_ONCE):
@@ -215,9 +216,9 @@ class OverRedis(Cluster):
                 first_errors.setdefault(topic.name, result)
         for name, offsets in new_starts.items():
             details = {"before": format_offsets(offsets)}
-            if old_starts is not None:
-                deleted = [start - old_starts.get(partition, start) for (_, partition), start in offsets.items()]
-                details["messages"] = str(sum(deleted))
+            if record_counts is not None:
+                deleted_count = sum(record_counts.get(partition, 0) for _, partition in offsets)
+                details["messages"] = f"{deleted_count:,}".replace(",", "")  # "at most" stays
             await self.caller.audit_change("delete messages", failure=None, topic=name, **details)
         for name, partition_names in perhaps_trimmed.items():
             partitions = " ".join(partition_names)

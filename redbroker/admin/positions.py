@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from redbroker.admin.counts import count_records_between
+from redbroker.admin.counts import pass_records
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import format_zoned_time, is_future, parse_time_ms
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Bounds
     from redbroker.engine.metadata.topic import Topic
 
-STEPS_MAX = 20
-"""How often a search for the last N records goes further back. Each step usually halves the missing records."""
 CENTURY_MS = range(946_684_800_000, 4_102_444_800_000)
 """The years 2000 to 2099, in milliseconds since 1970."""
 Place = Literal["start", "end"] | int
@@ -96,7 +94,7 @@ async def resolve_position(
 ) -> dict[int, int]:
     """Return the offset of a position in each of these partitions, between log start offset and high watermark.
 
-    A time after the last record means the end. A shift is added to the offsets in `current`. With `committed`, "the
+    A time after the last record means the end. A shift begins at the offsets in `current`. With `committed`, "the
     last N records" are counted back from the first open transaction, where read_committed consumers stop.
 
     Raises `UsageError` for a partition that does not exist. It also does for an offset beyond all logs that looks like
@@ -115,14 +113,16 @@ async def resolve_position(
     if position.kind == "last":
         if committed:
             logs = {partition: _cut_at_open_transaction(log) for partition, log in logs.items()}
-        return await _resolve_last(cluster, topic, position.value, logs)
+        ends = {partition: log.high_watermark for partition, log in logs.items()}
+        return await pass_records(cluster, topic, ends, -position.value, logs)
     if position.kind == "start":
         return {partition: log.log_start_offset for partition, log in logs.items()}
     if position.kind == "end":
         return {partition: log.high_watermark for partition, log in logs.items()}
     if position.kind == "shift":
         current = current or {}
-        return {partition: _clamp(current[partition] + position.value, log) for partition, log in logs.items()}
+        origins = {partition: _clamp(current[partition], log) for partition, log in logs.items()}
+        return await pass_records(cluster, topic, origins, position.value, logs)
     # What remains is the kind "offset".
     if not until:
         _reject_time_as_offset(topic, position.value, logs.values())
@@ -179,32 +179,6 @@ async def _resolve_time(
     for (partition, log), result in zip(logs.items(), results, strict=True):
         offset_and_time = value_or_raise(result)
         offsets[partition] = log.high_watermark if offset_and_time is None else offset_and_time[0]
-    return offsets
-
-
-async def _resolve_last(cluster: Cluster, topic: Topic, count: int, logs: Mapping[int, Bounds]) -> dict[int, int]:
-    """Return the offset at which the last `count` records of each partition begin.
-
-    It first goes back by `count` offsets. Transaction markers and aborted records have offsets, too, so that can be too
-    few records. Then it goes further back by the number of missing ones, at most `STEPS_MAX` times.
-    """
-    ends = {partition: log.high_watermark for partition, log in logs.items()}
-    offsets = {partition: _clamp(log.high_watermark - count, log) for partition, log in logs.items()}
-    partitions_to_check = list(logs)
-    for _ in range(STEPS_MAX):
-        # A partition whose offset has reached the log start cannot go further back.
-        starts = {
-            partition: offsets[partition]
-            for partition in partitions_to_check
-            if offsets[partition] > logs[partition].log_start_offset
-        }
-        record_counts = await count_records_between(cluster, topic, starts, ends)
-        partitions_to_check = [partition for partition in starts if record_counts[partition] < count]
-        if not partitions_to_check:
-            break
-        for partition in partitions_to_check:
-            missing_count = count - record_counts[partition]
-            offsets[partition] = max(logs[partition].log_start_offset, offsets[partition] - missing_count)
     return offsets
 
 

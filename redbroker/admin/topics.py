@@ -61,16 +61,14 @@ async def count_all_records(cluster: Cluster, topic: Topic) -> int:
     results = await cluster.load_bounds(topic, range(topic.partitions))
     starts = {}
     ends = {}
-    unconfirmed_count = 0  # the offsets between the high watermarks and the log end offsets
     for partition, result in enumerate(results):
         if isinstance(result, KafkaError) and result.code in DAMAGE_ERRORS:
             continue
         log = value_or_raise(result)
         starts[partition] = log.log_start_offset
-        ends[partition] = log.high_watermark
-        unconfirmed_count += log.log_end_offset - log.high_watermark
-    readable_counts = await count_records_between(cluster, topic, starts, ends)
-    return unconfirmed_count + sum(readable_counts.values())
+        ends[partition] = log.log_end_offset
+    counts = await count_records_between(cluster, topic, starts, ends)
+    return sum(counts.values())
 
 
 async def load_configs(cluster: Cluster, topic: Topic, *, readable: bool) -> list[ConfigDescription]:

@@ -106,7 +106,7 @@ def command(
     if output is Format.JSON:
         print_json(result)
     elif dry_run:
-        print(f"would copy {source} to {name} with at most {format_count(result['records'], 'record')}")
+        print(f"would copy {source} to {name} with at most {format_count(int(result['records']), 'record')}")
     else:
         elapsed_s = time.monotonic() - began_s
         print(f"copied {format_count(result['records'], 'record')} of {source} to {name} in {elapsed_s:.1f} s")

@@ -15,7 +15,7 @@ from redbroker.base.units import TIME_EXAMPLES, format_count, parse_time_ms
 from redbroker.cli.completion import complete_groups, complete_topics
 from redbroker.cli.dlq_shared import ForceOption
 from redbroker.cli.folding import should_fold
-from redbroker.cli.output import print_page, print_result, print_rows
+from redbroker.cli.output import print_page, print_result, print_rows, select_columns
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
     DryRunOption,
@@ -202,18 +202,23 @@ def seek(
     is_new_group = all(move["from"] is None for move in moves)  # it has no committed offsets
     if is_new_group:
         check_unquoted(name, "group seek")
+    rows = plan.list_rows()
     if output is Format.TEXT:
-        print_rows(moves, output)
+        print_rows(
+            [select_columns(row, ("topic", "partition", "from", "to", "reread", "skipped")) for row in rows], output
+        )
     sentence = f"move {format_count(len(moves), 'partition')} of group {name} {destination}"
+    if clauses := plan.describe_records():
+        sentence += f", so that {' and '.join(clauses)}"
     if output is Format.JSON and dry_run:
-        print_rows(moves, output)
+        print_rows(rows, output)
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
     run_with_cluster(
         settings, lambda cluster: groups.apply_plan(cluster, name, moves, remove_delayed=plan.removes_delayed)
     )
-    print_result(output, f"moved {format_count(len(moves), 'partition')} of {escape_controls(name)}", moves)
+    print_result(output, f"moved {format_count(len(moves), 'partition')} of {escape_controls(name)}", rows)
 
 
 @app.command()

@@ -181,6 +181,8 @@ COUNT_COLUMNS = frozenset(
         "lag",
         "in_retries",
         "withheld",
+        "reread",
+        "skipped",
         "waiting",
         "delayed",
         "running",

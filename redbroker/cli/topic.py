@@ -11,6 +11,7 @@ from redbroker.admin.moments import format_time
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
 from redbroker.admin.wording import format_size
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
@@ -263,7 +264,7 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
     print(f"{topic.name}  id {topic.id}  {format_count(topic.partitions, 'partition')}")
     for key, value in sorted(topic.configs.items()):
         print(f"  {key} = {escape_controls(value)}")
-    unreplicated_count = sum(row["log_end"] - row["end"] for row in rows)
+    unreplicated_count = AtMost(sum(row["log_end"] - row["end"] for row in rows))
     if not unreplicated_count:
         for row in rows:
             del row["log_end"]
@@ -271,8 +272,6 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
     if unreplicated_count:
         records = format_count(unreplicated_count, "record")
         print(f"{records} from end to log end cannot be read until the replicas have stored them.")
-    if topic.compacted:
-        print("This topic is compacted. It may hold fewer records than shown.")
 
 
 @app.command()

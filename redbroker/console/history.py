@@ -23,6 +23,7 @@ from redbroker.admin.reports.delayed_events import DelayedEventsRow, summarize_t
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
 from redbroker.base.types import split_into_chunks
@@ -437,7 +438,7 @@ def summarize_partitions(
     newest_ms = max(status.newest_ms for status in statuses)
     known_rates = [rate for rate in compute_rates(before, now, elapsed_s) if rate is not None]
     return TopicState(
-        messages=sum(status.log_end_offset - status.log_start_offset for status in statuses),
+        messages=AtMost(sum(status.log_end_offset - status.log_start_offset for status in statuses)),
         nbytes=sum(status.nbytes for status in statuses),
         newest_ms=None if newest_ms < 0 else newest_ms,  # negative if no partition has a timestamp
         rate=sum(known_rates) if known_rates else None,

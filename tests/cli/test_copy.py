@@ -92,14 +92,14 @@ def test_only_committed_records_are_printed_and_copied(storage: Server) -> None:
     asyncio.run(fill())
     result = command("consume", "orders")
     assert result.lines == ["tea", "milk"]
-    assert result.err.startswith("3 records after these cannot be read until open transactions end;")
+    assert result.err.startswith("at most 3 records after these cannot be read until open transactions end;")
     result = command("consume", "orders", "-o", "-1")
     assert result.lines == ["milk"]
-    assert result.err.startswith("3 records after these")
+    assert result.err.startswith("at most 3 records after these")
     assert command("consume", "orders", "--until", "-1").lines == ["tea"]
     result = command("topic", "copy", "orders", "new")
     assert result.out.startswith("copied 2 records of orders to new in ")
-    assert result.err.startswith("3 records after these")
+    assert result.err.startswith("at most 3 records after these")
     result = command("consume", "new")
     assert (result.lines, result.err) == (["tea", "milk"], "")
 

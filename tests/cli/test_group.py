@@ -205,7 +205,8 @@ def test_a_group_is_moved_to_a_position(storage: Server, to: str, offset: int) -
     assert (dry.code, "dry run" in dry.out) == (0, True)
     assert as_json("group", "describe", "app")["partitions"][0]["committed"] == 4
     moved = command("group", "seek", "app", "--to", to, "--yes", "--format", "json")
-    assert moved.json == [{"topic": "orders", "partition": 0, "from": 4, "to": offset, "change": offset - 4}]
+    counts = {"reread": max(0, 4 - offset), "skipped": max(0, offset - 4)}
+    assert moved.json == [{"topic": "orders", "partition": 0, "from": 4, "to": offset, "change": offset - 4} | counts]
     assert as_json("group", "describe", "app")["partitions"][0]["committed"] == offset
 
 
@@ -242,7 +243,9 @@ def test_a_seek_names_a_retry_topic_that_the_group_has_not_read_yet(storage: Ser
 
 def test_seek_with_topics_creates_a_group(storage: Server) -> None:
     result = command("group", "seek", "new", "--to", "end", "--topic", "orders:1", "--yes", "--format", "json")
-    assert result.json == [{"topic": "orders", "partition": 1, "from": None, "to": 0, "change": None}]
+    assert result.json == [
+        {"topic": "orders", "partition": 1, "from": None, "to": 0, "change": None, "reread": 0, "skipped": 0}
+    ]
     result = command("group", "seek", "new", "--to", "start", "-t", "orders", "--yes", "--format", "json")
     assert [(row["partition"], row["to"]) for row in result.json] == [(0, 0), (1, 0)]
 

@@ -38,13 +38,6 @@ def test_a_topic_is_created_listed_described_and_deleted() -> None:
     assert as_json("topic", "list") == []
 
 
-def test_describe_notes_that_a_compacted_topic_may_hold_fewer_records() -> None:
-    topic("create", "latest", "-c", "cleanup.policy=compact")
-    topic("create", "orders")
-    assert "may hold fewer records" in topic("describe", "latest").out
-    assert "at most" not in topic("describe", "orders").out
-
-
 def test_creating_a_topic_twice_fails_without_if_not_exists() -> None:
     topic("create", "orders")
     again = topic("create", "orders")

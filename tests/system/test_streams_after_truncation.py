@@ -348,7 +348,7 @@ async def test_records_that_are_deleted_before_the_first_is_processed_are_report
     await connection.engine.log.trim([(topic, 0, 2)])
     for _ in range(2):
         await run_for_a_while(billing(valkey.url))
-    assert caplog.text.count("the records from its position 0 to 1 were deleted") == 1
+    assert caplog.text.count("any records from its position 0 to 1 were deleted") == 1
 
 
 @pytest.mark.parametrize(

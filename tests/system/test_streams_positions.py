@@ -70,7 +70,7 @@ async def test_records_that_retention_has_deleted_are_left_out(
     assert topic is not None
     assert await connection.engine.log.trim([(topic, 0, 3)]) == [3]
     assert await run(connection) == ["1", "4"]
-    assert "the records from its position 1 to 2 were deleted" in caplog.text
+    assert "any records from its position 1 to 2 were deleted" in caplog.text
 
 
 async def test_the_first_position_is_stored(connection: Connection) -> None:

@@ -6,7 +6,9 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.admin.counts import count_records_between
 from redbroker.admin.records.payload import Payload
+from redbroker.base.at_most import AtMost
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
@@ -43,14 +45,19 @@ async def wait_for_log_ends(
         return [value_or_raise(result) for result in await cluster.load_bounds(topic, partitions)]
 
     all_bounds = await load_bounds()
-    ends = [bounds.log_end_offset for bounds in all_bounds]
+    ends = {partition: bounds.log_end_offset for partition, bounds in zip(partitions, all_bounds, strict=True)}
     deadline_s = time.monotonic() + wait_s
     while True:
-        unreadable_count = sum(
-            max(0, end - bounds.high_watermark) for end, bounds in zip(ends, all_bounds, strict=True)
-        )
-        if not unreadable_count or time.monotonic() > deadline_s:
-            return dict(zip(partitions, ends, strict=True)), unreadable_count
+        starts = {
+            partition: bounds.high_watermark
+            for partition, bounds in zip(partitions, all_bounds, strict=True)
+            if bounds.high_watermark < ends[partition]
+        }
+        if not starts:
+            return ends, 0
+        if time.monotonic() > deadline_s:
+            counts = await count_records_between(cluster, topic, starts, ends)
+            return ends, sum(counts.values()) or AtMost(1)  # a marker alone also keeps a reader from the end
         await asyncio.sleep(RETRY_S)
         all_bounds = await load_bounds()
 
@@ -163,7 +170,7 @@ class Reader:
         next_offset = self.next_offsets[partition]
         if self.ends is not None and result.last_stable_offset <= next_offset < result.high_watermark:
             old_end = min(self.ends[partition], result.high_watermark)
-            self.unstable_count += max(0, old_end - next_offset)
+            self.unstable_count += AtMost(max(0, old_end - next_offset))
             self.ends[partition] = next_offset
 
     def decode_records(self, batch: FetchedBatch) -> Iterator[Record]:

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.renames import is_copied
 from redbroker.engine.rules.skipped_events import Drops, Ledger, format_resend_command, read_ledgers
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.groups.offsets import Committed
+    from redbroker.engine.metadata.topic import Topic
 
 
 class LedgerRow(TypedDict):
@@ -40,7 +42,7 @@ class SkippedRow(TypedDict):
     """Gives these events to the group. None if that is not possible."""
 
 
-class UnexpectedEvents(NamedTuple):
+class SkippedEvents(NamedTuple):
     """Skipped events of one type in one partition. `type` is None if there was no room for it."""
 
     type: str | None
@@ -54,7 +56,7 @@ class Skips(NamedTuple):
 
     topic: str
     drops: Mapping[str, Drops]
-    unexpected: Sequence[UnexpectedEvents] = ()
+    unexpected: Sequence[SkippedEvents] = ()
     since_ms: int | None = None
     log_start_offset: int = 0
 
@@ -83,21 +85,41 @@ async def load_skips(engine: Engine, group_lag: GroupLag) -> list[Skips]:
             all_skips.append(skips)
     statuses = await engine.status.load_partitions([(topic, partition) for topic, partition, _, _ in ranges])
     counts = await engine.status.count_records(ranges)
-    for skips, status, count in zip(pending, statuses, counts, strict=True):
+    for (topic, partition, _, _), skips, status, count in zip(ranges, pending, statuses, counts, strict=True):
         log_start_offset = status.log_start_offset if status else 0
-        all_skips.append(skips._replace(since_ms=count.first_ms if count else None, log_start_offset=log_start_offset))
+        unexpected = []
+        for events in skips.unexpected:
+            left_count = await _count_left(engine, topic, partition, events, log_start_offset)
+            if left_count:
+                unexpected.append(events._replace(event_count=left_count))
+        since_ms = count.first_ms if count else None
+        all_skips.append(skips._replace(unexpected=unexpected, since_ms=since_ms, log_start_offset=log_start_offset))
     return all_skips
 
 
-def _list_unexpected(ledger: Ledger, committed_offset: int) -> list[UnexpectedEvents]:
+async def _count_left(engine: Engine, topic: Topic, partition: int, events: SkippedEvents, log_start: int) -> int:
+    """Return the number of skipped events without those that were erased since. Those before `log_start` count."""
+    kept = range(max(events.start, log_start), events.end)
+    if not (topic.erased_ms and kept):
+        return events.event_count
+    [stored_count] = await engine.status.count_or_bound_records([(topic, partition, kept.start, kept.stop)])
+    if stored_count == len(kept) and not isinstance(stored_count, AtMost):  # nothing was erased here
+        return events.event_count
+    possible_count = len(range(events.start, kept.start)) + stored_count
+    if events.event_count == len(range(events.start, events.end)):  # each offset had such an event
+        return possible_count
+    return AtMost(min(events.event_count, possible_count))  # only the records would show which types are left
+
+
+def _list_unexpected(ledger: Ledger, committed_offset: int) -> list[SkippedEvents]:
     unexpected = [
-        UnexpectedEvents(skipped.type, skipped.start, skipped.end, skipped.count)
+        SkippedEvents(skipped.type, skipped.start, skipped.end, skipped.count)
         for skipped in ledger.list_passed(committed_offset)
         if not skipped.is_declared and skipped.count > 0
     ]
     overflow = ledger.overflow
     if overflow and not overflow.is_declared and overflow.start < committed_offset:
-        unexpected.append(UnexpectedEvents(None, overflow.start, overflow.end, overflow.skipped_count))
+        unexpected.append(SkippedEvents(None, overflow.start, overflow.end, overflow.skipped_count))
     return unexpected
 
 
@@ -130,22 +152,25 @@ async def count_skipped(engine: Engine, request: ReportRequest) -> list[SkippedR
     all_bounds = await engine.log.bounds([(topics[key.topic], key.partition) for key in partitions])
     rows: dict[tuple[str, str | None], SkippedRow] = {}
 
-    def add(topic: str, type_name: str | None, count: int, *, is_declared: bool, is_deleted: bool) -> None:
-        empty_row = SkippedRow(topic=topic, type=type_name, count=0, declared=True, deleted=0, command=None)
-        row = rows.setdefault((topic, type_name), empty_row)
+    async def add(key: TopicPartition, events: SkippedEvents, log_start: int, *, is_declared: bool) -> None:
+        count = await _count_left(engine, topics[key.topic], key.partition, events, log_start)
+        if not count:
+            return
+        empty_row = SkippedRow(topic=key.topic, type=events.type, count=0, declared=True, deleted=0, command=None)
+        row = rows.setdefault((key.topic, events.type), empty_row)
         row["count"] += count
         row["declared"] = row["declared"] and is_declared
-        if is_deleted:
+        if events.end <= log_start:
             row["deleted"] += count
 
     for key, bounds in zip(partitions, all_bounds, strict=True):
         log_start = 0 if isinstance(bounds, KafkaError) else bounds.log_start_offset
         for skipped in ledgers[key].list_passed(commits[key].offset):
-            is_deleted = skipped.end <= log_start
-            add(key.topic, skipped.type, skipped.count, is_declared=skipped.is_declared, is_deleted=is_deleted)
+            events = SkippedEvents(skipped.type, skipped.start, skipped.end, skipped.count)
+            await add(key, events, log_start, is_declared=skipped.is_declared)
         if overflow := ledgers[key].overflow:
-            is_deleted = overflow.end <= log_start
-            add(key.topic, None, overflow.skipped_count, is_declared=overflow.is_declared, is_deleted=is_deleted)
+            events = SkippedEvents(None, overflow.start, overflow.end, overflow.skipped_count)
+            await add(key, events, log_start, is_declared=overflow.is_declared)
     for row in rows.values():
         if row["type"] is not None and row["deleted"] < row["count"]:
             row["command"] = format_resend_command(request.name, [row["type"]] if row["declared"] else [])

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, TypedDict, final
 
 from redbroker.admin.applications import StreamApplication, load_descriptions
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.janitor.thinning import load_thinned
 from redbroker.engine.log.dead_letter_states import load_partition_letter_states
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 COUNT_CALLS_MAX = 200
 """Calls to Redis that count the records of one partition with transactions.
 
-So about 100,000 batches are counted exactly, and the rest by their offsets.
+So about 100,000 batches are counted exactly, and the count of more is an `AtMost`.
 """
 
 
@@ -43,6 +44,12 @@ class BoundsErrorRow(TypedDict):
 
     error_code: int
     error_message: str
+
+
+class UpperLimit(TypedDict):
+    """An `AtMost` in JSON."""
+
+    at_most: int
 
 
 class PartitionState(TypedDict):
@@ -101,11 +108,13 @@ async def load_bounds(engine: Engine, request: ReportRequest) -> list[BoundsRow 
     return rows
 
 
-async def count_requested_records(engine: Engine, request: ReportRequest) -> list[int]:
+async def count_requested_records(engine: Engine, request: ReportRequest) -> list[int | UpperLimit]:
     """Count the records in each range of the request. Raises INVALID_REQUEST if two are in the same partition."""
     topic = await require_topic(engine, request)
     require_valid_ranges(topic, request.ranges)
-    return await count_records_in_ranges(engine, topic, request.ranges)
+    counts = await count_records_in_ranges(engine, topic, request.ranges)
+    marks_limits = "limits" in request.options
+    return [UpperLimit(at_most=count) if marks_limits and isinstance(count, AtMost) else count for count in counts]
 
 
 def require_valid_ranges(topic: Topic, ranges: Sequence[PartitionRange]) -> None:
@@ -118,17 +127,8 @@ def require_valid_ranges(topic: Topic, ranges: Sequence[PartitionRange]) -> None
 async def count_records_in_ranges(
     engine: Engine, topic: Topic, ranges: Sequence[PartitionRange], calls_max: int = COUNT_CALLS_MAX
 ) -> list[int]:
-    """Count the records that consumers receive in each (partition, start, end): no markers, and no aborted records.
-
-    In a partition with transactions, the batches must be inspected. That takes at most `calls_max` calls to Redis, and
-    the rest is counted by offsets. For a range that cannot be read, the result is its number of offsets.
-    """
-    topic_ranges = [(topic, partition, start, max(start, end)) for partition, start, end in ranges]
-    counts = await engine.status.count_records(topic_ranges, calls_max)
-    return [
-        end - start if count is None else count.records
-        for (_, _, start, end), count in zip(topic_ranges, counts, strict=True)
-    ]
+    """Count the records in each (partition, start, end) of one topic, as `ClusterStatus.count_records` does."""
+    return await engine.status.count_or_bound_records([(topic, *offsets) for offsets in ranges], calls_max)
 
 
 async def load_bucket_bytes(engine: Engine, request: ReportRequest) -> list[int] | None:

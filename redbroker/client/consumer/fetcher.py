@@ -571,7 +571,8 @@ class Fetcher:
             is_refused = await self._refuse({state.partition: Committed(state.position, state.record_epoch)})
             if is_refused or state.version != version:
                 return
-            reason = f"the records from its position {state.position} to {bounds.log_start_offset - 1} were deleted"
+            # Nothing shows any more whether these offsets had records, or only markers and erased ones.
+            reason = f"any records from its position {state.position} to {bounds.log_start_offset - 1} were deleted"
             exceptions = self.reset_exceptions
             if exceptions is not None and exceptions.was_held_up(state.partition, bounds.log_start_offset):
                 self._continue_at_start(state, bounds, reason)

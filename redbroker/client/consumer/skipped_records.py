@@ -2,6 +2,7 @@
 
 import logging
 
+from redbroker.base.at_most import AtMost
 from redbroker.base.command_lines import format_command
 from redbroker.base.units import format_count
 from redbroker.client.consumer.config import ConsumerConfig
@@ -16,7 +17,7 @@ def log_skipped_records(config: ConsumerConfig, state: PartitionState, *, is_gro
     A new group is meant to skip them. For any other group it is a warning: they may have arrived while it was stopped.
     """
     assert config.group_id is not None
-    skipped_count = state.position - state.log_start_offset
+    skipped_count = AtMost(state.position - state.log_start_offset)
     if skipped_count <= 0:
         return
     offsets = f"offsets {state.log_start_offset} to {state.position - 1}"

@@ -15,15 +15,14 @@ if TYPE_CHECKING:
 
 WAIT_S = 1.0
 PARTITIONS_MAX = 1_000
-"""After so many partitions, the other topics of the page keep the number of their offsets."""
+"""After so many partitions, the other topics of the page keep the number of their offsets, as an `AtMost`."""
 
 
 async def correct_message_counts(console: Console, rows: Sequence[dict[str, Any]], topic_field: str) -> None:
-    """Subtract transaction markers and aborted messages from `messages` in each row, in place.
+    """Replace `messages` in each row by the count of its records, in place.
 
-    The rows come with `messages` as the number of offsets, which includes records that no consumer receives.
-    `topic_field` is the key under which a row has the name of its topic. If Redis does not reply within `WAIT_S`, the
-    rows stay as they are.
+    The rows come with an upper limit: the number of offsets. `topic_field` is the key under which a row has the name of
+    its topic. If Redis does not reply within `WAIT_S`, the rows stay as they are.
     """
     ranges = list[tuple[Topic, int, int, int]]()  # topic, partition, start and end offset
     row_of_each_range = list[dict[str, Any]]()
@@ -38,10 +37,10 @@ async def correct_message_counts(console: Console, rows: Sequence[dict[str, Any]
                 row_of_each_range.append(row)
     try:
         async with asyncio.timeout(WAIT_S):
-            counts = await console.engine.status.count_records(ranges)
+            counts = await console.engine.status.count_or_bound_records(ranges)
     except TimeoutError:  # a master hangs
         return
-    for row, (_, _, start, end), count in zip(row_of_each_range, ranges, counts, strict=True):
-        if count and start < end:
-            hidden_count = end - start - count.records
-            row["messages"] -= hidden_count
+    for row in row_of_each_range:
+        row["messages"] = 0
+    for row, count in zip(row_of_each_range, counts, strict=True):
+        row["messages"] += count

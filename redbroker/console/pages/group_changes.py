@@ -112,7 +112,7 @@ async def _build_preview(
     moves = [[move["topic"], move["partition"], move["from"], move["to"]] for move in plan.moves]
     return {
         "effects": plan.warnings,
-        "rows": plan.moves[:ROWS_MAX],
+        "rows": plan.list_rows()[:ROWS_MAX],
         "count": len(plan.moves),
         "left_out": plan.unmoved_retry_topics,
         "note": position.future_warning,

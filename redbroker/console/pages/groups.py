@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
+    from redbroker.admin.reports.groups import GroupPartitionRow
     from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
 
@@ -135,6 +136,15 @@ def format_trend_line(samples: Sequence[tuple[float, float | None, float | None]
     return " ".join(points)
 
 
+def _find_next_offset(console: Console, row: GroupPartitionRow) -> int:
+    """Return the offset at which a group continues in a partition. It need not have a message."""
+    if row["committed"] is None and not row["lag"]:
+        return row["end"]
+    logs = console.history.logs.get(row["topic"], ())
+    log = logs[row["partition"]] if row["partition"] < len(logs) else None
+    return max(row["committed"] or 0, log.log_start_offset if log else 0)
+
+
 async def show_group(request: Request) -> Response:
     """Show the members and partitions of a group: `/group?name=…&retries=1`.
 
@@ -178,6 +188,7 @@ async def show_group(request: Request) -> Response:
         process_count=len(processes) if all(process.name for process in processes) else None,
         members_by_id={member["member"]: member for member in snapshot["members"]},
         partitions=sorted(furthest_behind, key=lambda row: (row["topic"], row["partition"])),
+        next_offsets={(row["topic"], row["partition"]): _find_next_offset(console, row) for row in furthest_behind},
         partition_count=len(partitions),
         retry_topic_count=len(retry_topics),
         shows_retries=shows_retries,

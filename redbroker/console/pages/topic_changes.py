@@ -8,10 +8,12 @@ from starlette.routing import Route
 
 from redbroker.admin import partitions, topics
 from redbroker.admin.cluster import RefusedError
+from redbroker.admin.counts import count_records_between
 from redbroker.admin.losses import format_losses, has_losses
 from redbroker.admin.positions import Position
 from redbroker.admin.topic_plans import plan_topic_deletion, plan_trim
 from redbroker.admin.topics import load_all_bounds
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Permission
@@ -126,13 +128,13 @@ async def delete_messages(request: Request) -> Response:
     cluster = get_cluster(request)
     targets = parse_targets(topic, form.get("targets", ""))
     old_bounds = await load_all_bounds(cluster, topic)
+    old_starts = {partition: old_bounds[partition].log_start_offset for partition in targets}
+    deleted_count = sum((await count_records_between(cluster, topic, old_starts, targets)).values())
     offsets = {TopicPartition(topic.name, partition): offset for partition, offset in targets.items()}
     # The form has `empties` if the user has asked to delete all messages. A queue then also loses its delayed jobs.
-    new_starts = await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
-    deleted_count = sum(
-        start - old_bounds[topic_partition.partition].log_start_offset for topic_partition, start in new_starts.items()
-    )
-    return RedirectResponse(f"/topics/{topic.name}/change?result={deleted_count}", 303)
+    await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
+    limit_flag = "&at_most=1" if isinstance(deleted_count, AtMost) and deleted_count else ""
+    return RedirectResponse(f"/topics/{topic.name}/change?result={deleted_count}{limit_flag}", 303)
 
 
 def require_same_topic(topic: Topic, form: Mapping[str, str]) -> None:

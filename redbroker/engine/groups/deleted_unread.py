@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.reports.activity import CLUSTER_LIMITS
@@ -90,8 +91,9 @@ class DeletedUnread:
         """Add a deleted range, as far as it is not counted yet, also if Redis is full. Raises KafkaError."""
         topic = partition.topic
         subject = (f"{quote(unread.group, safe='')} {topic.name} {unread.loss}", topic.hex, partition.name.partition)
-        flags = (int(unread.is_exact), int(unread.has_members))
-        args = (KEEP_MS, COUNTS_MAX, *subject, unread.start, unread.end, unread.records, *flags)
+        is_exact = unread.is_exact and not isinstance(unread.records, AtMost)
+        flags = (int(is_exact), int(unread.has_members))
+        args = (KEEP_MS, COUNTS_MAX, *subject, unread.start, unread.end, int(unread.records), *flags)
         await self._storage.run(script("add_unread"), self._keys, args)
 
     async def load(self, now_ms: int) -> list[MissedRecords]:

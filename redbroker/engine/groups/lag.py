@@ -22,6 +22,7 @@ import time
 from collections.abc import Collection, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic
 from redbroker.base.types import TopicPartition, split_into_chunks
@@ -240,7 +241,7 @@ class Lags:
         end = bounds.high_watermark
         if reading.share is None or state is None:
             lag = end - find_first_unread_offset(reading.committed, bounds)
-            return Lag(reading.committed, end, records=lag, offsets=lag)
+            return Lag(reading.committed, end, records=AtMost(lag) if lag else 0, offsets=lag)
         committed = Committed(state.first_offset, bounds.leader_epoch)
         if state.next_offset < 0:  # the group has not begun to read the partition
             offset_reset = self._groups.settings_of(reading.share.group).group_share_auto_offset_reset

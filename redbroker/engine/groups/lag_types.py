@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed
@@ -121,12 +122,16 @@ class Lag(NamedTuple):
         hidden_count = 0 if from_next is None else self.high_watermark - self.next_offset - from_next.records
         hidden_count = min(hidden_count, self.backlog.waiting)
         waiting = self.backlog.waiting - hidden_count
+        records = self.records - hidden_count
+        if from_next is not None and isinstance(from_next.records, AtMost):
+            waiting = AtMost(waiting)
+            records = AtMost(records)
         # New records and those that are due again both wait. If the wait of the latter is unknown (-1), use their age.
         new_waiting_s = next_age_s if waiting else 0.0
         due_waiting_s = first_age_s if self.backlog.waiting_s < 0 else self.backlog.waiting_s
         waiting_s = max(new_waiting_s, due_waiting_s)
         backlog = self.backlog._replace(waiting=waiting, waiting_s=waiting_s)
-        return self._replace(records=self.records - hidden_count, seconds=max(first_age_s, waiting_s), backlog=backlog)
+        return self._replace(records=records, seconds=max(first_age_s, waiting_s), backlog=backlog)
 
 
 class GroupLag(NamedTuple):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.health.unwritten import find_unwritten_retries
@@ -69,6 +70,7 @@ class RecordCount(NamedTuple):
     """Records between two offsets, and the time of the first one, or of its append; None or -1 if it is unknown."""
 
     records: int
+    """An `AtMost` if it may be too high."""
     first_ms: int | None
 
 
@@ -127,9 +129,11 @@ class ClusterStatus:
     ) -> list[RecordCount | None]:
         """Count the records that consumers would receive in each (topic, partition, start offset, end offset).
 
-        Transaction markers and aborted records are not counted. One script call counts a limited number of batches. If
-        `calls_max` calls do not reach the end of a range, each remaining offset counts as one record. The result is
-        None for a partition that cannot be read.
+        This is the only place that turns offsets into a number of records. Transaction markers do not count, nor do
+        records that were aborted, compacted or erased. Those of open transactions do.
+
+        A count is exact, or else an `AtMost`: each offset counts that is not inspected, because it is in the bucket, or
+        beyond `calls_max` calls of the script. The result is None for a partition that cannot be read.
         """
         counts: list[RecordCount | None] = [NOTHING_COUNTED] * len(ranges)
         uncounted: dict[int, CountedRange] = {}  # by the index in `ranges`
@@ -146,7 +150,9 @@ class ClusterStatus:
                 if isinstance(reply, KafkaError):
                     counts[index] = None
                     continue
-                records, next_offset, header, cut_batches = reply
+                records, next_offset, header, cut_batches, is_exact = reply
+                if not is_exact:
+                    records = AtMost(records)
                 for base_offset, batch in cut_batches:
                     records += _count_in_batch(batch, base_offset, offsets)
                 so_far = counts[index] or NOTHING_COUNTED
@@ -156,8 +162,18 @@ class ClusterStatus:
                     uncounted[index] = offsets._replace(start=next_offset)
         for index, offsets in uncounted.items():
             so_far = counts[index] or NOTHING_COUNTED
-            counts[index] = so_far._replace(records=so_far.records + offsets.end - offsets.start)
+            counts[index] = so_far._replace(records=so_far.records + AtMost(offsets.end - offsets.start))
         return counts
+
+    async def count_or_bound_records(
+        self, ranges: Sequence[tuple[Topic, int, int, int]], calls_max: int = COUNT_CALLS_MAX
+    ) -> list[int]:
+        """Return the numbers of `count_records`. A range that cannot be read has at most a record for each offset."""
+        counts = await self.count_records(ranges, calls_max)
+        return [
+            AtMost(end - start) if count is None else count.records
+            for (_, _, start, end), count in zip(ranges, counts, strict=True)
+        ]
 
     async def load_masters(self, timeout_s: float | None = None) -> dict[str, MasterStatus | None]:
         """Return the status of each Redis master by address; None for one that fails or exceeds `timeout_s`."""
@@ -196,9 +212,8 @@ class ClusterStatus:
         """Send one call of count_records.lua, which counts the records at the beginning of a range."""
         keys = self._build_keys(offsets.topic, offsets.partition)
         script_keys = keys.log, keys.epochs, keys.state, keys.objects, keys.transactions, keys.aborted, keys.producers
-        # A topic that was compacted earlier can have gaps in its offsets, which must not count as records.
-        reads_gaps = not offsets.topic.compacted
-        return self._storage.run(script("count_records"), script_keys, (offsets.start, offsets.end, int(reads_gaps)))
+        has_erasures = int(offsets.topic.erased_ms > 0)  # the state of a log does not show those in the bucket
+        return self._storage.run(script("count_records"), script_keys, (offsets.start, offsets.end, has_erasures))
 
     def _build_keys(self, topic: Topic, partition: int) -> PartitionKeys:
         return PartitionKeys(self._prefix, TopicPartition(topic.name, partition))
@@ -239,7 +254,7 @@ def _count_in_batch(batch: bytes, base_offset: int, offsets: CountedRange) -> in
     try:
         return sum(offsets.start <= record.offset + shift < offsets.end for record in iter_records(batch))
     except KafkaError:
-        return header.count
+        return AtMost(header.count)
 
 
 def _parse_first_timestamp(header: bytes | None) -> int | None:

@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_S = 10.0
 COUNT_CALLS_MAX = 200
-"""In a partition with transactions, each call reads up to 500 batches. Markers after these count as records."""
+"""In a partition with transactions, each call reads up to 500 batches. The count of more is an `AtMost`."""
 ABSENT_GROUPS_MAX = 20
 """Of the groups without a member in a topic, one step counts only so many. Each costs a few round trips."""
 
@@ -127,7 +127,7 @@ class UnreadCounter:
                             start=lag.first_offset,
                             end=lag.high_watermark,
                             records=lag.due,
-                            is_exact=not topic.compacted,
+                            is_exact=True,
                             has_members=False,
                             loss=EXPIRED,
                         )
@@ -186,10 +186,7 @@ class UnreadCounter:
                 ranges.append(await count(partition, start, end))
             except KafkaError as error:
                 _log_failure(error)
-        losses = [unread for unread in ranges if unread and unread.records > 0]
-        if partition.topic.tiered and partition.topic.erased_ms:  # in the bucket, erased offsets count as records
-            return [unread._replace(is_exact=False) for unread in losses]
-        return losses
+        return [unread for unread in ranges if unread and unread.records > 0]
 
     async def _count_dead_letters(
         self, groups: Sequence[str], share_groups: Sequence[str], partition: Partition, start: int, end: int

@@ -155,7 +155,7 @@ async def test_a_first_record_that_is_deleted_before_the_next_start_is_logged(
     await append(connection, topic, b"third")
     async with app:
         await until(lambda: len(calls) == 2)
-    assert caplog.text.count("the records from its position 0 to 1 were deleted") == 1
+    assert caplog.text.count("any records from its position 0 to 1 were deleted") == 1
 
 
 @pytest.mark.virtual_time
@@ -180,7 +180,7 @@ async def test_a_group_that_began_on_an_empty_topic_logs_the_records_that_were_d
     await append(connection, topic, b"third")
     await connection.engine.log.trim([(topic, 0, 2)])
     async with app:
-        await until(lambda: "the records from its position 0 to 1 were deleted" in caplog.text)
+        await until(lambda: "any records from its position 0 to 1 were deleted" in caplog.text)
 
 
 @pytest.mark.virtual_time
@@ -201,7 +201,7 @@ async def test_a_waiting_retry_that_is_deleted_before_the_next_start_is_logged(
     retry_topic = connection.engine.topics.all()["orders.g.retry-1"]
     await connection.engine.log.trim([(retry_topic, 0, 1)])
     async with app:
-        await until(lambda: "the records from its position 0 to 0 were deleted" in caplog.text)
+        await until(lambda: "any records from its position 0 to 0 were deleted" in caplog.text)
 
 
 @pytest.mark.virtual_time

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.start.renamed_group import list_linked_names
+from redbroker.base.at_most import AtMost
 from redbroker.base.command_lines import format_command
 from redbroker.base.retry_topics import list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition
@@ -94,12 +95,12 @@ def _group_retry_topics(engine: ClientEngine) -> dict[str, list[Topic]]:
 
 
 async def _count_unread(engine: ClientEngine, group: str, topic: Topic) -> int:
-    """Return the number of records after the group's committed offsets. Unavailable partitions count as 0."""
+    """Return a limit for the records after the group's committed offsets. Unavailable partitions count as 0."""
     partitions = [TopicPartition(topic.name, index) for index in range(topic.partitions)]
     committed = await engine.offsets.fetch(group, partitions)
     all_bounds = await engine.log.bounds([(topic, index) for _, index in partitions], fail_fast=True)
     unread_count = 0
     for partition, bounds in zip(partitions, all_bounds, strict=True):
         if isinstance(bounds, Bounds):
-            unread_count += bounds.high_watermark - find_first_unread_offset(committed[partition], bounds)
+            unread_count += AtMost(bounds.high_watermark - find_first_unread_offset(committed[partition], bounds))
     return unread_count

@@ -241,11 +241,7 @@ async def _count_unprocessed(
         if not bounds.log_start_offset <= offset <= bounds.log_end_offset:  # the records, or the topic, were deleted
             offset = bounds.log_start_offset
         ranges.append((topic, partition, offset, bounds.high_watermark))
-    counts = await engine.status.count_records(ranges)
-    lags = {}
-    for (_, partition, start, end), count in zip(ranges, counts, strict=True):
-        lags[partition] = count.records if count else end - start  # by offsets, if the records cannot be counted
-    return lags
+    return dict(enumerate(await engine.status.count_or_bound_records(ranges)))
 
 
 def _sum_dropped(dropped: DroppedCounts, reason: str) -> int:

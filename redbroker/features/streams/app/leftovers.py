@@ -55,16 +55,17 @@ async def check_topic_is_drained(engine: Engine, previous: Application, name: st
     for _ in range(POLLS if is_running else 1):
         # The field `in <topic>` of a task's hash has the offset up to which the task has processed the topic.
         offsets = await asyncio.gather(*(call(reader.task, "HGET", reader.task, f"in {name}") for reader in readers))
-        waiting_count = unsent_count
-        for bounds, offset in zip(all_bounds, offsets, strict=False):
-            first_unprocessed = max(bounds.log_start_offset, int(offset or 0))
-            waiting_count += max(0, bounds.log_end_offset - first_unprocessed)
+        ranges = [
+            (topic, partition, max(bounds.log_start_offset, int(offset or 0)), bounds.log_end_offset)
+            for partition, (bounds, offset) in enumerate(zip(all_bounds, offsets, strict=False))
+        ]
+        waiting_count = unsent_count + sum(await engine.status.count_or_bound_records(ranges))
         if not waiting_count:
             return
         await asyncio.sleep(POLL_S if is_running else 0)
     raise build_refusal(
         previous.id,
-        f"{problem}, while {waiting_count} records wait in it",
+        f"{problem}, while {waiting_count:,} records wait in it",
         alternative=(
             f"run the version before until it has no lag, or drop them with `redbroker topic delete {name}`, or "
         ),

@@ -36,7 +36,7 @@ async def test_unread_retries_are_a_warning_only_for_a_group_of_the_service(
         await until(
             lambda: instance_of(app).handlers[0].counts.retried == 1 and instance_of(app).handlers[0].pauses.postponed
         )
-    line = "Group 'old/name' has 1 waiting retry record of work, and no member reads that topic."
+    line = "Group 'old/name' has at most 1 waiting retry record of work, and no member reads that topic."
 
     def list_levels() -> list[int]:
         return [record.levelno for record in caplog.records if line in record.getMessage()]
