@@ -200,7 +200,8 @@ def _reject_time_as_offset(topic: Topic, offset: int, logs: Iterable[Bounds]) ->
         return
     if timestamp_ms in CENTURY_MS:
         raise UsageError(
-            f"{topic.name} ends before offset {offset}; fix: for the time {format_zoned_time(timestamp_ms)}, use @{offset}"
+            f"{topic.name} ends before offset {offset};"
+            f" fix: for the time {format_zoned_time(timestamp_ms)}, use @{offset}"
         )
 
 
