@@ -99,7 +99,7 @@ def test_an_unknown_address_has_links_to_similar_names_that_the_user_may_see(gua
         assert (response.status_code, f"<h1>{sentence}</h1>" in response.text) == (404, True), path
         assert re.findall('<li><a href="([^"]*)"', response.text) == links, path
         assert not re.search("redbroker |UNKNOWN_|NOT_FOUND|orders2", response.text), path
-    assert "`redbroker topic list`" in as_alice(guarded, "GET", "/topics/xyz").text  # a script
+    assert "<code>redbroker topic list</code>" in as_alice(guarded, "GET", "/topics/xyz").text  # a script
 
 
 def test_a_browser_gets_the_whole_sentence(site: Site) -> None:
