@@ -5,13 +5,18 @@ import io
 import re
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer, RedBroker
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.topic_plans import plan_config_change
+from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.engine.groups.offsets import Commit
 from tests.support.command import Result, command
 from tests.support.servers import Server
+from tests.support.tiered import copied_topic, local_range, tiered_engine
 from tests.support.worker_process import WorkerProcess
 
 pytestmark = pytest.mark.slow
@@ -181,3 +186,26 @@ def test_compaction_and_deletions_name_only_groups_that_are_behind(valkey: Serve
     assert "add --yes" in compaction.err
     deletion = command("group", "delete", "billing", "quick", "--dry-run", *storage)
     assert deletion.err == "warning: Group billing (service shop) has not handled 250 records of orders.\n"
+
+
+@pytest.mark.parametrize(
+    ("configs", "tolerance"),
+    [
+        ({"remote.storage.enable": "false", "remote.log.delete.on.disable": "true"}, 0),
+        ({"retention.bytes": 10_000}, 30),
+    ],
+)
+async def test_records_in_the_bucket_count(
+    valkey: Server, tmp_path: Path, configs: dict[str, str], tolerance: int
+) -> None:
+    async with tiered_engine(valkey.url, tmp_path) as engine:
+        topic = await copied_topic(engine, 100)
+        await engine.offsets.commit("audit", [Commit(topic.name, 0, 10)])
+        unset = ["local.retention.ms", "local.retention.bytes"]
+        plan = await plan_config_change(OverRedis(engine, ADMIN_EXTENSIONS), topic.name, configs, unset)
+        [announced] = re.findall(r"deletes (?:about )?(\d+)", " ".join(plan.warnings))
+        topic = await engine.topics.configure(topic.name, configs, unset)
+        await engine.janitor.trim()
+        start, _, _ = await local_range(engine, topic)
+    assert start > 10
+    assert abs(int(announced) - (start - 10)) <= tolerance

@@ -56,12 +56,12 @@ async def _find_expired_ranges(engine: Engine, topic: Topic) -> list[tuple[int, 
 
 
 async def load_local_starts(engine: Engine, request: ReportRequest) -> list[int]:
-    """Return for each partition the offset before which only the bucket has its records, or 0."""
+    """Return for each partition the offset before which only the bucket has its records."""
     topic = await require_topic(engine, request)
     starts = []
     for partition in range(topic.partitions):
-        key = engine.log.partitions.get(topic, partition).keys.state
-        starts.append(int(await engine.storage.call(key, "HGET", key, "first") or 0))
+        state = await engine.log.partitions.load_state(engine.log.partitions.get(topic, partition))
+        starts.append(state.local_start_offset)
     return starts
 
 

@@ -133,7 +133,7 @@ def test_the_form_deletes_the_messages_of_its_preview(site: Site) -> None:
     browser.submit("Delete 8 messages")
     assert "8 messages deleted." in browser.text
     assert site.run(starts) == [4, 4]
-    site.post("/topics/orders/configs", config="cleanup.policy", value="compact")
+    site.run(lambda connection: connection.engine.topics.configure("orders", {"cleanup.policy": "compact"}))
     assert "orders is compacted: it keeps the newest record" in site.text("/topics/orders/change?before=end", 400)
     assert site.post("/topics/orders/delete-messages", targets="0:9").status_code == 400
     assert site.run(starts) == [4, 4]
@@ -153,7 +153,7 @@ def test_old_messages_are_deleted_after_a_preview(site: Site, tab: Any) -> None:
     tab.get_by_role("button", name="Delete 8 messages").click()
     tab.get_by_text("8 messages deleted.").wait_for()
     assert site.run(starts) == [4, 4]
-    site.post("/topics/orders/configs", config="cleanup.policy", value="compact")
+    site.run(lambda connection: connection.engine.topics.configure("orders", {"cleanup.policy": "compact"}))
     assert "orders is compacted: it keeps the newest record" in site.text("/topics/orders/change?before=end", 400)
     assert site.post("/topics/orders/delete-messages", targets="0:9").status_code == 400
     assert site.run(starts) == [4, 4]
