@@ -271,7 +271,8 @@ def test_members_whose_session_ended_long_ago_are_removed(storage: Server, words
 
     at(storage, end_session)
     result = command("group", *words, "--yes")
-    assert (result.code, result.err) == (0, "")
+    warning = "warning: Group app has not handled 6 records of orders.\n" if "delete" in words else ""
+    assert (result.code, result.err) == (0, warning)
 
 
 def test_a_group_is_deleted_with_its_offsets(storage: Server) -> None:
