@@ -226,6 +226,7 @@ def test_counts_through_a_worker(valkey: Server, tmp_path: Path) -> None:
             topic = await engine.topics.create("old", 1, configs=tiered.LOCAL_NOTHING)
             await write_transactions(engine, topic, random.Random(1), steps=40)
             await tiered.copy(engine, topic)
+            await engine.offsets.commit("archive", [Commit("old", 0, 0)])
 
     drawn = asyncio.run(draw_topic(valkey.url, seed=2, is_compacted=True))
     asyncio.run(commit(valkey.url, drawn.end))
@@ -237,6 +238,8 @@ def test_counts_through_a_worker(valkey: Server, tmp_path: Path) -> None:
         assert re.search(
             r"at most \d+ records", command(*port, "topic", "trim", "old", "--before", "end", "--dry-run").out
         )
+        assert re.search(r"at most \d+", command(*port, "group", "describe", "archive").out)
+        assert type(command(*port, "group", "describe", "archive", "--format", "json").json["lag"]) is int
 
 
 def test_nothing_else_subtracts_the_bounds_of_a_log() -> None:

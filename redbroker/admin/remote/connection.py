@@ -3,8 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
-import orjson
-
+from redbroker.admin.reports.report_json import LIMITS_OPTION, parse_report
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.remote.brokers import Brokers, is_lost, raise_if_error
@@ -83,9 +82,10 @@ class PortConnection:
     ) -> Result:
         """Ask the worker for a report of `reports/catalog.py`, and return its parsed JSON."""
         range_structs = [{"partition": partition, "start": start, "end": end} for partition, start, end in ranges]
+        options[LIMITS_OPTION] = "yes"
         option_structs = [{"name": key, "value": value} for key, value in options.items()]
         response = await self.ask("report", report=report.name, name=name, ranges=range_structs, options=option_structs)
-        return cast("Result", orjson.loads(raise_if_error(response).json))
+        return cast("Result", parse_report(bytes(raise_if_error(response).json)))
 
     def parse_error(self, result: Any, permission: Permission, name: str) -> KafkaError | None:
         """Return the error in a struct of a response, or None if it has none.

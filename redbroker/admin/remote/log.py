@@ -4,7 +4,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.reports import catalog
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.remote.fetches import FETCH, make_fetch_part, parse_fetch_result
 from redbroker.client.remote.log import ARRIVING_MS, DELETE_RECORDS, LIST_OFFSETS, TIMEOUT_MS
@@ -58,8 +57,7 @@ class RecordRequests:
         return first_records
 
     async def count_records(self, topic: Topic, ranges: Sequence[PartitionRange]) -> list[int]:
-        counts = await self.connection.load_report(catalog.TOPIC_COUNTS, topic.name, ranges, limits="yes")
-        return [count if isinstance(count, int) else AtMost(count["at_most"]) for count in counts]
+        return await self.connection.load_report(catalog.TOPIC_COUNTS, topic.name, ranges)
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
         parts = [(topic, partition, {"offset": offset}) for partition, offset in before.items()]

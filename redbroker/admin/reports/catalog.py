@@ -29,7 +29,6 @@ if TYPE_CHECKING:
         PartitionState,
         TopicConfigs,
         TopicReader,
-        UpperLimit,
     )
     from redbroker.admin.reports.transactions import AbortableTransaction, TransactionRow, TransactionSnapshot
     from redbroker.admin.reports.unhandled import UnhandledRow
@@ -50,8 +49,8 @@ TOPIC_BOUNDS: Report[list[BoundsRow | BoundsErrorRow]] = Report("topic.bounds")
 TOPIC_BUCKET_BYTES: Report[list[int] | None] = Report("topic.bucket_bytes")
 """The bytes of each partition in the bucket, or None if the topic is not tiered."""
 TOPIC_CONFIGS: Report[TopicConfigs] = Report("topic.configs")
-TOPIC_COUNTS: Report[list[int | UpperLimit]] = Report("topic.counts")
-"""The number of records in each requested range. Only with the option `limits` can it be an `UpperLimit`."""
+TOPIC_COUNTS: Report[list[int]] = Report("topic.counts")
+"""The number of records in each of the requested ranges."""
 TOPIC_DELAYED_EVENTS: Report[list[DelayedEventsRow]] = Report("topic.delayed_events")
 TOPIC_DELAYED_LIST: Report[DelayedList] = Report("topic.delayed_list")
 """The next delayed events of all partitions. It needs the option `limit`, and takes `after`."""

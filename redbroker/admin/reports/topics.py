@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, TypedDict, final
 
 from redbroker.admin.applications import StreamApplication, load_descriptions
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.janitor.thinning import load_thinned
 from redbroker.engine.log.dead_letter_states import load_partition_letter_states
@@ -44,12 +43,6 @@ class BoundsErrorRow(TypedDict):
 
     error_code: int
     error_message: str
-
-
-class UpperLimit(TypedDict):
-    """An `AtMost` in JSON."""
-
-    at_most: int
 
 
 class PartitionState(TypedDict):
@@ -108,13 +101,11 @@ async def load_bounds(engine: Engine, request: ReportRequest) -> list[BoundsRow 
     return rows
 
 
-async def count_requested_records(engine: Engine, request: ReportRequest) -> list[int | UpperLimit]:
+async def count_requested_records(engine: Engine, request: ReportRequest) -> list[int]:
     """Count the records in each range of the request. Raises INVALID_REQUEST if two are in the same partition."""
     topic = await require_topic(engine, request)
     require_valid_ranges(topic, request.ranges)
-    counts = await count_records_in_ranges(engine, topic, request.ranges)
-    marks_limits = "limits" in request.options
-    return [UpperLimit(at_most=count) if marks_limits and isinstance(count, AtMost) else count for count in counts]
+    return await count_records_in_ranges(engine, topic, request.ranges)
 
 
 def require_valid_ranges(topic: Topic, ranges: Sequence[PartitionRange]) -> None:

@@ -21,6 +21,7 @@ import orjson
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.extensions import Builder
 from redbroker.admin.reports.index import find_builder
+from redbroker.admin.reports.report_json import LIMITS_OPTION, dump_report
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, hide_redis_addresses
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
@@ -164,6 +165,7 @@ async def build_report_json(build_report: Builder[object], request: Any, ctx: Re
         options={option.name: option.value for option in request.options},
     )
     try:
-        return orjson.dumps(await build_report(ctx.engine, report_request))
+        content = await build_report(ctx.engine, report_request)
+        return dump_report(content, marks_limits=LIMITS_OPTION in report_request.options)
     except UsageError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None
