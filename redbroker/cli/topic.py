@@ -11,10 +11,9 @@ from redbroker.admin.moments import format_time
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
 from redbroker.admin.wording import format_size
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
-from redbroker.base.units import format_count
+from redbroker.base.units import AtMost, format_count
 from redbroker.cli import copy, erase, topic_delayed
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.folding import FoldOption, describe_folded, should_fold

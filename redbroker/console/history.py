@@ -23,10 +23,10 @@ from redbroker.admin.reports.delayed_events import DelayedEventsRow, summarize_t
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
 from redbroker.base.types import split_into_chunks
+from redbroker.base.units import AtMost
 from redbroker.engine.health.memory import RecentMemory
 from redbroker.features.streams.storage import applications  # noqa: F401  else `load_service_facts` imports it while a page waits
 from redbroker.security.permissions import Permission

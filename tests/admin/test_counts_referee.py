@@ -16,7 +16,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
-from redbroker.base.at_most import AtMost
+from redbroker.base.units import AtMost
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.metadata.topic import Topic

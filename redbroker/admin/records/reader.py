@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.counts import count_records_between
 from redbroker.admin.records.payload import Payload
-from redbroker.base.at_most import AtMost
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
+from redbroker.base.units import AtMost
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.log import Read, ReadResult

@@ -5,7 +5,7 @@ from typing import Any
 
 import orjson
 
-from redbroker.base.at_most import AtMost
+from redbroker.base.units import AtMost
 
 LIMITS_OPTION = "limits"
 """The option of a request whose sender understands `LIMIT_KEY`."""

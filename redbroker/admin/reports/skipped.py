@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
+from redbroker.base.units import AtMost
 from redbroker.engine.groups.renames import is_copied
 from redbroker.engine.rules.skipped_events import Drops, Ledger, format_resend_command, read_ledgers
 

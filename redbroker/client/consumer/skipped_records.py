@@ -2,9 +2,8 @@
 
 import logging
 
-from redbroker.base.at_most import AtMost
 from redbroker.base.command_lines import format_command
-from redbroker.base.units import format_count
+from redbroker.base.units import AtMost, format_count
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.partition_state import PartitionState
 

@@ -13,9 +13,9 @@ from redbroker.admin.losses import format_losses, has_losses
 from redbroker.admin.positions import Position
 from redbroker.admin.topic_plans import plan_topic_deletion, plan_trim
 from redbroker.admin.topics import load_all_bounds
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import AtMost
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_user, load_topic
 from redbroker.console.faults import format_error, get_http_status

@@ -10,8 +10,8 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
+from redbroker.base.units import AtMost
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.reports.activity import CLUSTER_LIMITS
 from redbroker.engine.scripts import script

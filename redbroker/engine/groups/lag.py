@@ -22,10 +22,10 @@ import time
 from collections.abc import Collection, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic
 from redbroker.base.types import TopicPartition, split_into_chunks
+from redbroker.base.units import AtMost
 from redbroker.engine.groups.due import NO_EVIDENCE, decide_due
 from redbroker.engine.groups.due_evidence import EvidenceLoader
 from redbroker.engine.groups.group_types import find_partition_owners, get_owed_topics

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import AtMost
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed
 from redbroker.engine.rules.group import Group
 

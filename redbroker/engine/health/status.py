@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.at_most import AtMost
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
+from redbroker.base.units import AtMost
 from redbroker.engine.health.unwritten import find_unwritten_retries
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script

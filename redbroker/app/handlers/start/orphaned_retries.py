@@ -9,11 +9,10 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.start.renamed_group import list_linked_names
-from redbroker.base.at_most import AtMost
 from redbroker.base.command_lines import format_command
 from redbroker.base.retry_topics import list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition
-from redbroker.base.units import format_count
+from redbroker.base.units import AtMost, format_count
 from redbroker.engine.groups.lag import find_first_unread_offset
 from redbroker.engine.log.log import Bounds
 
