@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.groups import load_snapshot
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.waiting_keys import WaitingKeyRow, format_position
+from redbroker.admin.reports.waiting_keys import NO_MEMBER, WaitingKeyRow, format_position
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.security.permissions import Permission
@@ -78,12 +78,23 @@ def find_owner_rows(snapshot: GroupSnapshot, topic: str, partition: int, offset:
     """
     row = find_waiting_key(snapshot, topic, partition, offset)
     owner_rows = [row] if row else _list_keys_of_owner(snapshot, topic, partition, offset)
+    group = snapshot["group"]
+    if row and row["member"] == NO_MEMBER:
+        raise build_takeover_error(group)
     if owner_rows:
         return owner_rows
-    group = snapshot["group"]
     fix = f"choose one of `{format_command('group describe', group)}`" if snapshot["members"] else "start its service"
     position = format_position(topic, partition, offset)
     raise KafkaError(ErrorCode.INVALID_REQUEST, f"Group {group} lists no key that waits for {position}. Fix: {fix}.")
+
+
+def build_takeover_error(group: str) -> KafkaError:
+    """Return the error for keys that no running process has."""
+    return KafkaError(
+        ErrorCode.INVALID_REQUEST,
+        f"In group {group}, keys wait whose process has stopped. Fix: start its service, or wait until another process"
+        " has taken them over, and try again.",
+    )
 
 
 def require_dlq(group: str, row: WaitingKeyRow) -> str:

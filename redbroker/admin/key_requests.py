@@ -6,9 +6,15 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple, get_args
 
-from redbroker.admin.giving_up import find_owner_rows, load_key_snapshot, require_dlq
+from redbroker.admin.giving_up import build_takeover_error, find_owner_rows, load_key_snapshot, require_dlq
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.waiting_keys import WaitingKeyRow, format_position, list_refusals, parse_position
+from redbroker.admin.reports.waiting_keys import (
+    NO_MEMBER,
+    WaitingKeyRow,
+    format_position,
+    list_refusals,
+    parse_position,
+)
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.units import format_count
 from redbroker.engine.reports.key_requests import (
@@ -29,6 +35,8 @@ if TYPE_CHECKING:
     from redbroker.engine.reports.activity import Activity
 
 POLL_S = 0.5
+SETTLE_S = 3.0
+"""A key that has just gone on can still be listed for so long, until its member has committed and reported."""
 ID_CHARACTERS_MAX = 64
 
 
@@ -81,6 +89,9 @@ async def plan_key_request(
         is_exact = not (cause and unlisted_count)
     for topic in sorted(topics):
         await cluster.require_permission(Permission.READ_TOPIC, topic)
+    if owner_rows and all(row["member"] == NO_MEMBER for row in owner_rows):
+        raise build_takeover_error(group)
+    owner_rows = [row for row in owner_rows if row["member"] != NO_MEMBER]
     if action == "give-up":
         for row in owner_rows:
             require_dlq(group, row)
@@ -164,13 +175,20 @@ async def request_and_wait(cluster: Cluster, group: str, request: KeyRequest, *,
     await cluster.request_keys(group, request)
     progress = await cluster.load_report(catalog.GROUP_KEY_PROGRESS, group, id=request.id)
     changed_s = time.monotonic()
-    while is_running(progress) and time.monotonic() - changed_s < stall_s:
+    while time.monotonic() - changed_s < _choose_patience_s(progress, stall_s):
         await asyncio.sleep(POLL_S)
         earlier_progress = progress
         progress = await cluster.load_report(catalog.GROUP_KEY_PROGRESS, group, id=request.id)
         if progress != earlier_progress:
             changed_s = time.monotonic()
     return progress
+
+
+def _choose_patience_s(progress: RequestProgress, stall_s: float) -> float:
+    """Return for how long to wait for a change of this progress."""
+    if is_running(progress):
+        return stall_s
+    return SETTLE_S if progress.get("has_left_keys") else 0.0
 
 
 async def load_refusals(cluster: Cluster, group: str) -> list[str]:
@@ -222,4 +240,9 @@ def list_open_parts(progress: RequestProgress) -> list[str]:
     if progress["lost_members"]:
         members = format_count(progress["lost_members"], "member")
         sentences.append(f"{members} stopped, or did not answer. Repeat the request for the keys that still wait.")
+    elif progress.get("has_left_keys"):
+        sentences.append(
+            "Keys still wait that the request has not reached: they have failed later, or their process has stopped."
+            " Repeat it for them."
+        )
     return sentences

@@ -264,7 +264,7 @@ def give_up(
     """Turn the records for which keys wait into dead letters, so that the keys go on.
 
     The service must be running. It makes one last attempt for each, and stores the dead letter if that fails.
-    Records that fail after the command has begun are left alone. If a part is not done, the exit code is 1.
+    Records that fail after the command has begun are left alone. If keys are left, the exit code is 1.
     """
     positions = [] if position is None else [position, *(more_positions or ())]
     check_selection("records as TOPIC:PARTITION:OFFSET", positions, select_all=all_keys, cause=cause)

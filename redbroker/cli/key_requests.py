@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 STALL_S = BEGIN_WITHIN_MS / 1000 + 2
-NO_PROGRESS = RequestProgress(dead=0, succeeded=0, failed=0, moved=0, pending=0, silent_members=0, lost_members=0)
+NO_PROGRESS = RequestProgress(
+    dead=0, succeeded=0, failed=0, moved=0, pending=0, silent_members=0, lost_members=0, has_left_keys=False
+)
 
 
 def confirm_and_request(
@@ -60,7 +62,7 @@ def confirm_and_request(
     print_result(output, describe_outcomes(progress), {"group": group, **progress})
     open_parts = list_open_parts(progress)
     missed_count = plan.key_count - count_records(progress)
-    if plan.is_exact and missed_count > 0 and not open_parts:
+    if positions and missed_count > 0 and not open_parts:  # other keys may have gone on by themselves meanwhile
         open_parts.append(
             f"The request has missed {format_count(missed_count, 'record')}: done already, not failing, or moved by a"
             " rebalance. See which keys still wait."

@@ -232,3 +232,18 @@ def test_the_console_tries_and_gives_up_by_cause(teams: Teams) -> None:
         shop.failing.clear()
         confirm("action=try-now&cause=", "Try 1 waiting key now", "1 succeeded.")
     assert shop.handled == ["kim-1"]
+
+
+def test_keys_that_go_on_during_the_question_are_not_missed(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = Shop(teams, "healed")
+    shop.send("kim-1", "ann-bug")
+
+    def confirm_slowly(*_: Any, **__: Any) -> bool:
+        shop.failing.clear()
+        wait_for_keys(shop, 1)
+        return True
+
+    monkeypatch.setattr("redbroker.cli.key_requests.confirm", confirm_slowly)
+    with shop.run(retry=Retry(backoff="fixed", backoff_s=0.2)):
+        wait_for_keys(shop, 2)
+        assert "1 failed again" in shop.commands.out(f"group try-now {shop.name} --all")

@@ -174,13 +174,14 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> GroupSnapshot
     Raises `KafkaError` if the group or one of these partitions cannot be read.
     """
     [group_lag] = await engine.lags.read([request.name])
-    group, lags_or_errors = drop_hidden_topics(value_or_raise(group_lag), request)
+    group_lag = value_or_raise(group_lag)
+    group, lags_or_errors = drop_hidden_topics(group_lag, request)
     if group is None:
         return None
     lags = {partition: value_or_raise(lag) for partition, lag in lags_or_errors.items()}
     partition_rows = _build_partition_rows(group, lags)
     member_rows = _build_member_rows(group, lags.values(), partition_rows, request)
-    key_reports = await load_reports(engine, request.name, group)
+    key_reports = await load_reports(engine, request.name, group_lag)
     key_rows = build_key_rows(request.name, key_reports, request)
     return {
         "group": request.name,

@@ -1,14 +1,16 @@
 """Reports on the requests about waiting keys: what a member has to do, and what the members have done."""
 
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
+from redbroker.admin.reports.waiting_keys import NO_MEMBER, load_reports
 from redbroker.base.errors import UsageError
-from redbroker.engine.reports.key_reports import NAME_SUFFIX
+from redbroker.engine.reports.key_reports import NAME_SUFFIX, ReportedKey
 from redbroker.engine.reports.key_requests import (
     ANSWERS_SUFFIX,
     BEGIN_WITHIN_MS,
     Action,
     Answer,
+    KeyRequest,
     decode_request,
     find_answer,
 )
@@ -50,6 +52,8 @@ class RequestProgress(TypedDict):
     """They may still begin the request."""
     lost_members: int
     """They have left the group before their last answer, or have not begun in time."""
+    has_left_keys: NotRequired[bool]
+    """Whether it has ended, and keys wait that it has not reached. A worker of 0.12.0 leaves this key out."""
 
 
 async def load_requests(engine: Engine, request: ReportRequest) -> list[RequestRow]:
@@ -93,7 +97,8 @@ async def load_progress(engine: Engine, request: ReportRequest) -> RequestProgre
     stored = (await engine.activity.read(request.name, "key_requests", [request_id])).get(request_id)
     if stored is None:
         raise UsageError("Redis no longer has this request; see in the group which keys still wait")
-    member_ids = decode_request(stored.text).members
+    key_request = decode_request(stored.text)
+    member_ids = key_request.members
     # Load the group before the answers: a member that is gone by then has stored its last one.
     group = await engine.groups.get(request.name)
     is_too_late = await engine.activity.now_ms(request.name) - stored.time_ms > BEGIN_WITHIN_MS
@@ -117,7 +122,7 @@ async def load_progress(engine: Engine, request: ReportRequest) -> RequestProgre
             answers.append((answer or Answer())._replace(pending=0))
         else:
             answers.append(answer)
-    return {
+    progress: RequestProgress = {
         "dead": sum(answer.dead for answer in answers),
         "succeeded": sum(answer.succeeded for answer in answers),
         "failed": sum(answer.failed for answer in answers),
@@ -125,4 +130,32 @@ async def load_progress(engine: Engine, request: ReportRequest) -> RequestProgre
         "pending": sum(answer.pending for answer in answers),
         "silent_members": silent_count,
         "lost_members": lost_count,
+        "has_left_keys": False,
     }
+    has_ended = not (progress["pending"] or silent_count)
+    # Records that still wait after they were given up have a reason of their own: their dead letters are refused.
+    is_refused = key_request.action == "give-up" and progress["failed"]
+    if has_ended and not is_refused and not key_request.positions:
+        progress["has_left_keys"] = await _has_left_keys(engine, request, key_request)
+    return progress
+
+
+async def _has_left_keys(engine: Engine, request: ReportRequest, key_request: KeyRequest) -> bool:
+    """Return whether keys wait that a request for all, or for all with a cause, has not reached.
+
+    Only the keys that wait now can show that. Those that were counted before may have gone on by themselves, and a
+    process that takes over from a killed one finds its keys one by one.
+    """
+    reports = await load_reports(engine, request.name)
+    for member_id, report in reports.items():
+        for key in report.oldest:
+            if not request.allows(Permission.READ_TOPIC, key.topic) or not _has_cause(key, key_request.cause):
+                continue
+            is_untried = member_id == NO_MEMBER or key.is_inherited  # any other key has had an attempt since
+            if key_request.action == "give-up" or is_untried:
+                return True
+    return False
+
+
+def _has_cause(key: ReportedKey, cause: str) -> bool:
+    return cause in key.reason or cause in key.cause

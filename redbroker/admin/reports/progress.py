@@ -199,7 +199,7 @@ async def _load_consumer_rows(
         return []
     skipped_ends = await engine.renames.load_skipped_ends(name)
     ledgers = build_ledger_rows(commits, request)
-    key_rows = build_key_rows(name, await load_reports(engine, name, group), request)
+    key_rows = build_key_rows(name, await load_reports(engine, name), request)
     rows: list[ProgressRow] = []
     for topic in topics:
         if topic.name not in read_topics:

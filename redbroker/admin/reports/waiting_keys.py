@@ -11,12 +11,12 @@ from redbroker.admin.wording import format_duration
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import KafkaError, UsageError, value_or_raise
 from redbroker.base.types import TopicPartition
+from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.reports.key_reports import (
     NAME_SUFFIX,
     KeyReport,
     ReportedKey,
     decode_key_report,
-    load_key_reports,
 )
 from redbroker.engine.reports.outage_reports import FRESH_MS
 from redbroker.engine.rules.reconciliation import get_label
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 NO_MEMBER = ""
 """Stands for a member id: the keys whose partitions no member reports now."""
 REFUSALS_MAX = 3
+OUTDATED_MS = 600_000
+"""A report says nothing about a partition with a commit so much later. The group may have been moved back."""
 
 
 class WaitingKeyRow(TypedDict):
@@ -50,7 +52,7 @@ class WaitingKeyRow(TypedDict):
     is_outage: bool
     """Whether it waits for an outage, and not for a fix."""
     since_ms: int
-    """When it first failed in the process that has it now."""
+    """When it first failed, as far as the stored reports go back."""
     duration_s: float
     attempts: int
     due_ms: int | None
@@ -58,9 +60,10 @@ class WaitingKeyRow(TypedDict):
     records: int
     """The failed record, and those that wait behind it."""
     member: str
+    """Empty if no running process has it."""
     dlq: str | None
     command: str | None
-    """Gives the record up. None if its member cannot: one of 0.12.0 without `dlq=`."""
+    """Gives the record up. None without a member, or with one of 0.12.0 without `dlq=`."""
     refusal: NotRequired[str | None]
     """Why its dead letter or its copy for a retry topic cannot be stored. A worker of 0.12.0 leaves this key out."""
 
@@ -72,14 +75,6 @@ class WaitingKeysSummary(TypedDict):
     duration_s: float
     due_ms: NotRequired[int]
     """The next attempt of the oldest key, if that is known."""
-
-
-async def load_reports(engine: Engine, name: str, group: Group) -> dict[str, KeyReport]:
-    """Return the reports of the members of a group in which keys wait, by member id. Raises KafkaError."""
-    if group.type != "consumer":
-        return {}
-    sdk_members = [member.id for member in group.members.values() if get_label(member)]
-    return _drop_moved_keys(await load_key_reports(engine.activity, name, sdk_members))
 
 
 def _drop_moved_keys(reports: Mapping[str, KeyReport]) -> dict[str, KeyReport]:
@@ -115,13 +110,15 @@ def _remove_keys(report: KeyReport, removed_keys: list[ReportedKey]) -> KeyRepor
 
 
 async def load_lasting_reports(
-    engine: Engine, name: str, group_lag: GroupLag, member_ids: Container[str]
+    engine: Engine, name: str, group_lag: GroupLag, member_ids: Container[str], *, only_needing_fix: bool = True
 ) -> dict[str, KeyReport]:
     """Return the waiting keys that these members report, completed from older reports. Raises KafkaError.
 
-    A key that needed a fix waits until the group has finished its record, so a restart neither ends nor renews it.
+    A key waits until the group has finished its record, so a restart neither ends nor renews it. Keys that had failed
+    only briefly, or in an outage, are taken from older reports unless `only_needing_fix`.
     """
-    if group_lag.group is None or group_lag.group.type != "consumer":
+    group = group_lag.group
+    if group is None or group.type != "consumer":
         return {}
     # The reports about keys are stored beside those about outages, and their names end with `NAME_SUFFIX`.
     stored_reports = await engine.activity.read(name, "outages")
@@ -138,13 +135,42 @@ async def load_lasting_reports(
             reports[member_id] = report
         else:
             earlier_reports.append(report)
-        lasting_keys += [key for key in report.oldest if key.needs_fix(stored.time_ms) and _is_open(key, group_lag)]
+        open_keys = [key for key in report.oldest if _is_open(key, stored.time_ms, group_lag)]
+        lasting_keys += [key for key in open_keys if key.needs_fix(stored.time_ms) or not only_needing_fix]
     reports = _drop_moved_keys(reports)
     # Where no member reports keys now, the group may have finished a failed record without committing it.
-    reported_partitions = {(key.topic, key.partition) for report in reports.values() for key in report.oldest}
-    for topic, partition in {(key.topic, key.partition) for key in lasting_keys} - reported_partitions:
-        lasting_keys = await _drop_done_keys(engine, name, group_lag, TopicPartition(topic, partition), lasting_keys)
-    return _add_lasting_keys(reports, lasting_keys, earlier_reports)
+    reported_partitions = _find_reported_partitions(group, reports)
+    for partition in {TopicPartition(key.topic, key.partition) for key in lasting_keys} - reported_partitions:
+        lasting_keys = await _drop_done_keys(engine, name, group_lag, partition, lasting_keys)
+    return _add_lasting_keys(reports, reported_partitions, lasting_keys, earlier_reports)
+
+
+async def load_reports(engine: Engine, name: str, group_lag: GroupLag | None = None) -> dict[str, KeyReport]:
+    """Return all keys that wait in a group, by member id. Those that no running process has are under `NO_MEMBER`.
+
+    Without `group_lag`, it is loaded only if a key has waited. Raises KafkaError.
+    """
+    if group_lag is None:
+        if not await engine.activity.read(name, "outages"):
+            return {}
+        [result] = await engine.lags.read([name])
+        group_lag = value_or_raise(result)
+    group = group_lag.group
+    if group is None or group.type != "consumer":
+        return {}
+    member_ids = {member.id for member in group.members.values() if get_label(member)}
+    return await load_lasting_reports(engine, name, group_lag, member_ids, only_needing_fix=False)
+
+
+def _find_reported_partitions(group: Group, reports: Mapping[str, KeyReport]) -> set[TopicPartition]:
+    """Return the partitions whose keys these reports count. Unlisted keys can be in each partition of their member."""
+    partitions = {TopicPartition(key.topic, key.partition) for report in reports.values() for key in report.oldest}
+    owners = tuple(f"{member_id} " for member_id, report in reports.items() if report.key_count > len(report.oldest))
+    for name, owner in find_partition_owners(group).items():
+        if owner.startswith(owners):
+            topic, _, number = name.rpartition(":")
+            partitions.add(TopicPartition(topic, int(number)))
+    return partitions
 
 
 async def _drop_done_keys(
@@ -158,16 +184,21 @@ async def _drop_done_keys(
     return [key for key in keys if key.position not in done_positions]
 
 
-def _is_open(key: ReportedKey, group_lag: GroupLag) -> bool:
-    """Return whether the group still has to commit the failed record of a key."""
+def _is_open(key: ReportedKey, reported_ms: int, group_lag: GroupLag) -> bool:
+    """Return whether the group still has to commit the failed record of a key that was reported at this time."""
     lag = group_lag.partitions.get(TopicPartition(key.topic, key.partition))
     if lag is None or isinstance(lag, KafkaError) or lag.not_due in ("left", "renamed"):
+        return False
+    if lag.committed.commit_ms > reported_ms + OUTDATED_MS:
         return False
     return lag.first_offset <= key.offset < lag.high_watermark
 
 
 def _add_lasting_keys(
-    reports: Mapping[str, KeyReport], lasting_keys: list[ReportedKey], earlier_reports: list[KeyReport]
+    reports: Mapping[str, KeyReport],
+    reported_partitions: Container[TopicPartition],
+    lasting_keys: list[ReportedKey],
+    earlier_reports: list[KeyReport],
 ) -> dict[str, KeyReport]:
     """Return the current reports, completed by `lasting_keys`: unfinished keys from all reports, also old ones.
 
@@ -179,12 +210,12 @@ def _add_lasting_keys(
     for member_id, report in reports.items():
         keys = [key._replace(since_ms=first_failures.get(key.position, key).since_ms) for key in report.oldest]
         completed[member_id] = report._replace(oldest=keys)
-    partitions = {(key.topic, key.partition) for report in reports.values() for key in report.oldest}
     unowned_keys = [
-        key._replace(due_ms=None) for key in first_failures.values() if (key.topic, key.partition) not in partitions
+        key._replace(due_ms=None)
+        for key in sorted(first_failures.values(), key=lambda key: key.since_ms)
+        if TopicPartition(key.topic, key.partition) not in reported_partitions
     ]
-    lists_all_keys = all(report.key_count == len(report.oldest) for report in reports.values())
-    if unowned_keys and lists_all_keys:  # otherwise they may be counted already
+    if unowned_keys:
         key_count = _count_unowned_keys(unowned_keys, earlier_reports)
         completed[NO_MEMBER] = KeyReport(key_count, dlq=None, oldest=unowned_keys)
     return completed

@@ -172,21 +172,21 @@ def _choose_keys(executor: Executor, done_notes: DoneNotes) -> list[ReportedKey]
     """Return the waiting keys to show to operators: the oldest of each cause in turn.
 
     A cause is an error without its message. So a frequent error does not hide a rare one. Keys whose dead letter is
-    refused have turns of their own.
+    refused have turns of their own, and so have those that this process has not tried yet.
     """
     counts = Counter[str]()
-    candidates = defaultdict[tuple[str, bool], list[WaitingKey]](list)
+    candidates = defaultdict[tuple[str, bool, bool], list[WaitingKey]](list)
     for work in executor.list_works():
-        own_counts = defaultdict[tuple[str, bool], int](int)
+        own_counts = defaultdict[tuple[str, bool, bool], int](int)
         for key, wait in work.waiting.waits.items():  # the oldest first. There can be 100,000, so do little for each
-            kind = (wait.cause, bool(wait.refusal))
+            kind = (wait.cause, bool(wait.refusal), wait.is_inherited)
             own_counts[kind] += 1
             if own_counts[kind] <= KEYS_MAX:
                 candidates[kind].append(describe_wait(work, key, wait))
-        for (cause, _), count in own_counts.items():
+        for (cause, _, _), count in own_counts.items():
             counts[cause] += count
     key_lists = []
-    for (cause, _), keys in candidates.items():
+    for (cause, _, _), keys in candidates.items():
         oldest = heapq.nsmallest(KEYS_MAX, keys, key=lambda key: key.since_ms)
         key_lists.append([_describe_key(key, cause, counts[cause], done_notes) for key in oldest])
     key_lists.sort(key=lambda keys: keys[0].since_ms)
@@ -210,4 +210,5 @@ def _describe_key(key: WaitingKey, cause: str, cause_count: int, done_notes: Don
         due_ms=None if key.is_outage else round(time.time() * 1000) + key.backoff_left_ms,
         refusal=hide_secrets(key.refusal),
         is_left_over=done_notes.is_left_over(key.partition, key.offset),
+        is_inherited=key.is_inherited,
     )

@@ -3,13 +3,14 @@
 -- If `needs_group` is 1, it does nothing without the group.
 --
 -- `reports` has "<time> <report>" of each field, and `times` the fields by this time. An empty report deletes its
--- field. A field is also deleted after `keep_ms`, or if there are `fields_max` newer ones.
+-- field. A field is also deleted after `keep_ms`, or if there are `fields_max` newer ones. If nothing is stored any more,
+-- the last fields stay for `expire_ms`.
 --
 -- With `has_owners`, each field begins with its owner and a space. If there are too many fields, the owner with the
 -- most loses its oldest one, so that no user can push out the reports of others.
 --
 -- KEYS     head reports times
--- ARGV     keep_ms:int fields_max:int needs_group:int has_owners:int
+-- ARGV     keep_ms:int fields_max:int expire_ms:int needs_group:int has_owners:int
 -- REST     field report
 -- RETURNS  stored
 -- USES     clock
@@ -59,6 +60,6 @@ if added_count > 0 then -- most calls only replace a report
     redis.call('UNLINK', reports, times) -- Redis has evicted one of them
   end
 end
-redis.call('PEXPIRE', reports, keep_ms)
-redis.call('PEXPIRE', times, keep_ms)
+redis.call('PEXPIRE', reports, expire_ms)
+redis.call('PEXPIRE', times, expire_ms)
 return 1

@@ -42,6 +42,8 @@ LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "emptied": (30 * 86_400_000, 5_000),
 }
 """For each part: for how many ms it keeps a report, and how many reports it keeps."""
+LAST_OUTAGES_MS = 7 * 86_400_000
+"""The last "outages" of a group stay for so long, because they have the errors of keys that wait for its restart."""
 ClusterPart = Literal["processes", "starting", "unread", "services", "dismissed", "declarations", "shapes", "senders"]
 """What belongs to no group. "dismissed" has the problems that an operator has accepted."""
 CLUSTER_LIMITS: Mapping[ClusterPart, tuple[int, int]] = {
@@ -109,7 +111,10 @@ class Activity:
             self._require_memory(keys.head)
         # The script stores nothing for a group that does not exist, except the record of `queue empty`.
         needs_group = part != "emptied"  # a queue can be emptied before its first process has started
-        args: list[int | str | bytes] = [*LIMITS[part], int(needs_group), 0]  # 0: the names have no owners
+        keep_ms, count_max = LIMITS[part]
+        expire_ms = LAST_OUTAGES_MS if part == "outages" else keep_ms
+        has_owners = 0
+        args: list[int | str | bytes] = [keep_ms, count_max, expire_ms, int(needs_group), has_owners]
         for name, report in reports.items():
             args += (name, report)
         await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), args)
@@ -128,7 +133,8 @@ class Activity:
         field = _format_field(owner, name)
         needs_group = 0
         has_owners = 1  # if there are too many reports, the owner with the most loses one
-        args = (*CLUSTER_LIMITS[part], needs_group, has_owners, field, report)
+        keep_ms, count_max = CLUSTER_LIMITS[part]
+        args = (keep_ms, count_max, keep_ms, needs_group, has_owners, field, report)
         await self._storage.run(script("store_activity"), (keys.cluster, *keys.activity(part)), args)
 
     async def correct_cluster_report(self, part: ClusterPart, field: str, report: Report) -> None:

@@ -8,15 +8,11 @@ Keys also wait while their partition moves to another member. So a member keeps 
 under its id with `FORMER_SUFFIX`. The commits of the group show whether these still wait.
 """
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import orjson
 
-from redbroker.engine.reports.outage_reports import TEXT_CHARACTERS, TIME_MS_MAX, load_fresh_reports, shorten
-
-if TYPE_CHECKING:
-    from redbroker.engine.reports.activity import Activity
+from redbroker.engine.reports.outage_reports import TEXT_CHARACTERS, TIME_MS_MAX, shorten
 
 NAME_SUFFIX = " keys"
 FORMER_SUFFIX = " former" + NAME_SUFFIX
@@ -51,6 +47,8 @@ class ReportedKey(NamedTuple):
     """Why its dead letter or its copy for a retry topic cannot be stored, if it waits for that."""
     is_left_over: bool = False
     """Whether an earlier owner of the partition has left its record unfinished, and has done later ones."""
+    is_inherited: bool = False
+    """Whether it goes on with the delay of an earlier owner, and has had no attempt in this process."""
 
     @property
     def position(self) -> tuple[str, int, int]:
@@ -112,20 +110,15 @@ def _decode_key(row: object) -> ReportedKey | None:
     match row:
         case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), _, *_]:
             if 0 <= since_ms <= TIME_MS_MAX:
-                padded_row = [*row, "", False]  # 0.12.0 reports no field after `due_ms`
+                padded_row = [*row, "", False, False]  # 0.12.0 reports no field after `due_ms`
                 key = ReportedKey._make(padded_row[: len(ReportedKey._fields)])
                 has_due_time = isinstance(key.due_ms, int) and 0 <= key.due_ms <= TIME_MS_MAX
                 refusal = key.refusal if isinstance(key.refusal, str) else ""
                 due_ms = key.due_ms if has_due_time else None
-                return key._replace(due_ms=due_ms, refusal=refusal, is_left_over=key.is_left_over is True)
+                return key._replace(
+                    due_ms=due_ms,
+                    refusal=refusal,
+                    is_left_over=key.is_left_over is True,
+                    is_inherited=key.is_inherited is True,
+                )
     return None
-
-
-async def load_key_reports(activity: Activity, group: str, members: Sequence[str]) -> dict[str, KeyReport]:
-    """Load the reports of those of these members in which keys wait now, by member id. Raises KafkaError."""
-    texts = await load_fresh_reports(activity, group, [member_id + NAME_SUFFIX for member_id in members])
-    reports = {}
-    for name, text in texts.items():
-        if report := decode_key_report(text):
-            reports[name.removesuffix(NAME_SUFFIX)] = report
-    return reports

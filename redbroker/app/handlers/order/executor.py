@@ -46,6 +46,7 @@ class WaitingKey(NamedTuple):
     is_outage: bool
     backoff_left_ms: int
     refusal: str
+    is_inherited: bool
 
 
 @dataclass(slots=True)
@@ -644,4 +645,5 @@ def describe_wait(work: PartitionWork, key: Key, wait: Wait) -> WaitingKey:
         is_outage=wait.outcome is not FailureOutcome.COUNTS,
         backoff_left_ms=max(0, wait.due_ms - work.now_ms()),
         refusal=wait.refusal,
+        is_inherited=wait.is_inherited,
     )

@@ -217,7 +217,7 @@ class PartitionWork:
         backlog.note_failure()
         if backlog.lines[item.key][0] is item and item.key not in backlog.running_keys:
             self._prepare_waiting(item, is_outage=False)
-            self._begin_wait(item, failure, failed_ms=self.now_ms(), duration_ms=0)
+            self._begin_wait(item, failure, failed_ms=self.now_ms(), duration_ms=0, is_inherited=True)
             self._on_wait()
         else:
             self._note_attempts(failure)
@@ -418,7 +418,9 @@ class PartitionWork:
             return WaitingPartition(self.backlog, self._find_function)
         return WaitingKeys(self.backlog, self._shared_streak, self._limits.parallel, self._find_function)
 
-    def _begin_wait(self, item: Item, failure: Failure, *, failed_ms: int, duration_ms: int) -> None:
+    def _begin_wait(
+        self, item: Item, failure: Failure, *, failed_ms: int, duration_ms: int, is_inherited: bool = False
+    ) -> None:
         """Let a failed record, which is back in the backlog, wait in front of its key. Its call took `duration_ms`."""
         item.replace_record(failure.record)
         earlier_wait = self.waiting.waits.get(item.key)
@@ -431,6 +433,7 @@ class PartitionWork:
             since_ms=self._clock.now_ms() if earlier_wait is None else earlier_wait.since_ms,
             due_ms=failed_ms + round(failure.delay_s * 1000),
             refusal=failure.refusal,
+            is_inherited=is_inherited,
         )
         self.waiting.note_failure(item, wait, duration_ms)
         if failure.outcome is FailureOutcome.SUSPECT:  # an error of `outage_on`: the server's fault, or the record's

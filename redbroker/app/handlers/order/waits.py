@@ -30,6 +30,8 @@ class Wait(NamedTuple):
     """The end of its backoff, on the monotonic clock."""
     refusal: str = ""
     """See `Failure.refusal`."""
+    is_inherited: bool = False
+    """Whether it has failed only for an earlier owner of the partition."""
 
 
 def find_cause(reason: str) -> str:
