@@ -2,9 +2,9 @@
 
 A dead-letter topic can have any name, and several groups can share one. So the records decide: the newest one shows
 what a topic is, and the headers of each open one name its group. A process remembers what it has read, because pages
-ask every few seconds. Jobs can be large, so the topics of a queue are known by their names, and are not read.
-Retry topics are not read either. Nothing stores which topics a group has used as `dlq` in the past, so even the report
-about one group looks at all other topics.
+ask every few seconds. Jobs can be large, so the topics of a queue are known by their names, and only the oldest
+dead job is read. Retry topics are not read. Nothing stores which topics a group has used as `dlq` in the past, so even
+the report about one group looks at all other topics.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, NotRequired, TypedDict
 from weakref import WeakKeyDictionary
 
+from redbroker.base.error_text import parse_error_location
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC, recognise_retry_topics
 from redbroker.base.types import split_into_chunks
@@ -31,6 +32,7 @@ from redbroker.engine.janitor.open_letters import has_default_letter_retention, 
 from redbroker.engine.log.dead_letter_states import load_partition_letter_states
 from redbroker.engine.log.log import Read, ReadResult, gather_results
 from redbroker.engine.log.survey import LogSurvey
+from redbroker.engine.reports.outage_reports import shorten
 from redbroker.engine.rules.ranges import count_offsets, subtract_ranges
 from redbroker.security.permissions import Permission
 
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Bounds
     from redbroker.engine.log.offset_ranges import OffsetRanges
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.wire.records import Record
 
 TOPICS_AT_ONCE = 50
 ORDINARY_S = 300.0
@@ -64,6 +67,8 @@ class DeadLetterRow(TypedDict):
     # The report about one group lacks the remaining keys.
     sources: NotRequired[dict[str, int]]
     """How many come from each topic, as far as the reader may see it."""
+    causes: NotRequired[dict[str, int]]
+    """How many are known to have failed with each error: its type, and the line that has raised it."""
     since_ms: NotRequired[int | None]
     """The time of the oldest one."""
     retention_ms: NotRequired[int]
@@ -78,6 +83,8 @@ class _Letters(NamedTuple):
     failure: Failure | None
     time_ms: int | None
     open: int = 1
+    cause: str = ""
+    """That of the first one."""
 
 
 class _Log(NamedTuple):
@@ -191,9 +198,10 @@ def select_visible_dead_letters(rows: Iterable[DeadLetterRow], request: ReportRe
             continue
         group = row["group"] if row["group"] and request.sees_group(row["group"]) else None
         sources = {name: count for name, count in row.get("sources", {}).items() if group and request.sees_topic(name)}
-        empty_row: DeadLetterRow = {**row, "group": group, "open": 0, "sources": sources}
+        empty_row: DeadLetterRow = {**row, "group": group, "open": 0, "sources": sources, "causes": {}}
         visible_row = visible_rows.setdefault((row["topic"], group or ""), empty_row)
         visible_row["open"] += row["open"]
+        visible_row["causes"] = dict(Counter(visible_row["causes"]) + Counter(row.get("causes", {})))
         visible_row["since_ms"] = find_earliest([visible_row.get("since_ms"), row.get("since_ms")])
     return [visible_rows[key] for key in sorted(visible_rows)]
 
@@ -216,7 +224,7 @@ async def _load_topic_rows(engine: Engine, topic: Topic, survey: LogSurvey, memo
         return []
     if has_dead_jobs(engine.topics, topic.name):
         queue = topic.name.removesuffix(".dlq")
-        jobs = [await _count_dead_jobs(engine, queue, topic, log) for log in filled_logs]
+        jobs = [await _count_dead_jobs(engine, queue, topic, log, memory) for log in filled_logs]
         return _build_rows(engine, topic, logs, jobs, is_partial=False)
     if topic not in memory.scans and not await _detect_dead_letter_topic(engine, topic, filled_logs, memory):
         return []
@@ -276,6 +284,7 @@ def _build_rows(
             open=sum(letters.open for letters in own_letters),
             is_partial=is_partial,
             sources=dict(sources),
+            causes=dict(Counter(letters.cause for letters in own_letters if letters.cause)),
             since_ms=find_earliest(letters.time_ms for letters in own_letters),
             retention_ms=topic.retention_ms if topic.deleting and not are_kept else -1,
             written=sum(log.end for log in logs),
@@ -284,13 +293,35 @@ def _build_rows(
     return rows
 
 
-async def _count_dead_jobs(engine: Engine, queue: str, topic: Topic, log: _Log) -> _Letters:
-    """Count the open records in a partition of a queue's own dead-letter topic."""
+async def _count_dead_jobs(engine: Engine, queue: str, topic: Topic, log: _Log, memory: _Memory) -> _Letters:
+    """Count the open records in a partition of a queue's own dead-letter topic. The first one is read once."""
     letter_states = await load_partition_letter_states(engine.storage, engine.log.partitions.get(topic, log.partition))
-    letters = await _count_open(
-        engine, topic, (log.partition, letter_states.closed.skip(log.start), log.end), letter_states.closed
-    )
-    return letters._replace(failure=Failure(group=queue, source=queue))
+    first_offset = letter_states.closed.skip(log.start)
+    letters = await _count_open(engine, topic, (log.partition, first_offset, log.end), letter_states.closed)
+    scan = memory.scans.setdefault(topic, {}).setdefault(log.partition, _Scan())
+    if letters.open and first_offset not in scan.letters_by_offset:
+        cause = await _load_cause(engine, topic, log.partition, first_offset)
+        scan.letters_by_offset = {first_offset: letters._replace(cause=cause)}
+    first = scan.letters_by_offset.get(first_offset, letters)
+    return letters._replace(failure=Failure(group=queue, source=queue), cause=first.cause)
+
+
+async def _load_cause(engine: Engine, topic: Topic, partition: int, offset: int) -> str:
+    """Return the error of the dead letter at an offset, or "" if it cannot be read."""
+    [result] = await engine.log.read([Read(topic, partition, offset, max_bytes=1, committed=True)], max_bytes=1)
+    if isinstance(result, KafkaError):
+        return ""
+    return next((_parse_cause(record) for record in decode_committed(result) if record.offset == offset), "")
+
+
+def _parse_cause(record: Record) -> str:
+    """Return the type and line of a dead letter's error, or "". Its message could quote a record, and is left out."""
+    headers = {name: bytes(value or b"") for name, value in record.headers}
+    error_type = headers.get("redbroker-cause", b"").partition(b":")[0].decode(errors="replace")
+    if not error_type.isidentifier():
+        return ""
+    location = parse_error_location(headers.get("redbroker-traceback", b"").decode(errors="replace"))
+    return shorten(f"{error_type} ({location})" if location else error_type)
 
 
 async def _count_open(engine: Engine, topic: Topic, offsets: PartitionRange, closed: OffsetRanges) -> _Letters:
@@ -381,5 +412,6 @@ def _add_to_scan(topic: Topic, result: ReadResult, closed: OffsetRanges, scan: _
             if len(scan.letters_by_offset) >= REMEMBERED_MAX:  # a compressed read can have far more
                 scan.next_offset = record.offset
                 return
-            scan.letters_by_offset[record.offset] = _Letters(parse_failure(topic, record), record.timestamp)
+            letters = _Letters(parse_failure(topic, record), record.timestamp, cause=_parse_cause(record))
+            scan.letters_by_offset[record.offset] = letters
     scan.next_offset = closed.skip(result.batches[-1].next_offset)

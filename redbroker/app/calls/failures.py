@@ -1,7 +1,8 @@
 """Measures which share of the work of each function fails, for one subscription or queue.
 
 It counts records and jobs, and not attempts. One counts as failed from a failed first attempt until it succeeds.
-The share is that of all work since the oldest failure that is remembered.
+The share is that of all work since the oldest failure that was remembered when the newest came. So time alone, in which
+failures are forgotten, never raises it.
 """
 
 from collections import Counter, defaultdict
@@ -52,8 +53,12 @@ class _FailedWork:
 
 @dataclass(slots=True)
 class _Function:
-    """`most_since_s` is when most of its work began to fail, and `last_s` when the last attempt has failed."""
+    """The failed work of a function. Its share counts the successes since the failure of `first`.
 
+    `most_since_s` is when most of its work began to fail, and `last_s` when the last attempt has failed.
+    """
+
+    first: _FailedWork
     failed: dict[Hashable, _FailedWork] = field(default_factory=dict)
     most_since_s: float | None = None
     last_s: float = 0.0
@@ -95,17 +100,15 @@ class Failures:
             return
         now_s = self._now_s()
         self.has_any = True
-        state = self._functions.setdefault(function, _Function())
-        if work not in state.failed:
+        state = self._functions.get(function)
+        if state is None or work not in state.failed:
             # Only a first attempt adds work. When the good work is done, retries alone would look as if all failed.
             if attempt > 1 or is_left_over:
                 return
-            state.failed[work] = _FailedWork(now_s, self.success_counts[function], sum(self.success_counts.values()))
+            state = self._add_work(function, work)
         failed = state.failed[work]
         failed.ends_s = now_s + (RECENT_S if delay_s is None else min(delay_s, DELAY_S_MAX) + LATE_ATTEMPT_S)
         failed.error = type(error).__name__ + format_error_location(error)
-        if len(state.failed) > FAILURES_MAX:
-            del state.failed[next(iter(state.failed))]
         state.last_s = now_s
         self._update_most_since(function, state)
 
@@ -181,7 +184,7 @@ class Failures:
         for function, state in self._functions.items():
             if not state.failed:
                 continue
-            oldest = next(iter(state.failed.values()))
+            oldest = state.first
             [(error, _)] = Counter(failed.error for failed in state.failed.values()).most_common(1)
             succeeded = self.success_counts[function] - oldest.own_success_count
             share = FailureShare(
@@ -194,14 +197,24 @@ class Failures:
                 others=sum(self.success_counts.values()) - oldest.all_success_count - succeeded,
                 window_s=round(self._now_s() - oldest.since_s, 1),
                 most_s=0.0 if state.most_since_s is None else round(state.last_s - state.most_since_s, 1),
+                last_age_s=round(self._now_s() - state.last_s, 1),
             )
             shares.append(share)
         return shares
 
+    def _add_work(self, function: str, work: Hashable) -> _Function:
+        """Remember work that has failed for the first time, and return the state of its function."""
+        failed = _FailedWork(self._now_s(), self.success_counts[function], sum(self.success_counts.values()))
+        state = self._functions.setdefault(function, _Function(first=failed))
+        state.failed[work] = failed
+        if len(state.failed) > FAILURES_MAX:
+            del state.failed[next(iter(state.failed))]
+        state.first = next(iter(state.failed.values()))
+        return state
+
     def _update_most_since(self, function: str, state: _Function) -> None:
         """Set `most_since_s` when most work of a function begins to fail, and clear it when that ends."""
-        oldest = next(iter(state.failed.values()))
-        total = len(state.failed) + self.success_counts[function] - oldest.own_success_count
+        total = len(state.failed) + self.success_counts[function] - state.first.own_success_count
         if len(state.failed) < MOST_SHARE * total:
             state.most_since_s = None
         elif state.most_since_s is None:

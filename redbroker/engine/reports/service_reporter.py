@@ -19,6 +19,7 @@ from redbroker.engine.reports.service_reports import (
     FailureShare,
     Flow,
     OutboxState,
+    Rest,
     Run,
     ServiceReport,
 )
@@ -59,6 +60,8 @@ class ReportSchedule:
         self._intervals: deque[tuple[float, Counter[Flow]]] = deque()  # when each has begun, and its records
         self._stored: ServiceReport | None = None
         self._stored_s = -math.inf
+        self._worked_s = now_s  # the last look that has found finished work
+        self._last_healthy_per_s = 0.0  # at that look
 
     def measure(self, counters: Counters, now_s: float) -> ServiceReport:
         """Note the counters, and return a report with the rates of the last `RATE_WINDOW_S`.
@@ -79,7 +82,7 @@ class ReportSchedule:
         window_s = max(now_s - self._intervals[0][0], FIRST_LOOK_S)  # one record in a moment is no high rate
         records = sum((interval_records for _, interval_records in self._intervals), Counter[Flow]())
         rates = {flow: round(records[flow] / window_s, 2) for flow in counters.records}
-        return ServiceReport(
+        report = ServiceReport(
             counters.service,
             counters.kind,
             counters.process,
@@ -89,6 +92,12 @@ class ReportSchedule:
             failures=counters.failures,
             version=counters.version,
         )
+        if any(flow.group for flow in new_records):
+            self._worked_s = now_s
+            self._last_healthy_per_s = round(report.healthy_per_s, 2)
+        elif self._last_healthy_per_s:
+            return report._replace(rest=Rest(round(now_s - self._worked_s, 1), self._last_healthy_per_s))
+        return report
 
     def is_due(self, report: ServiceReport, now_s: float) -> bool:
         """Return whether a report differs enough from the stored one, or that one must be refreshed.

@@ -95,6 +95,8 @@ class FailureShare(NamedTuple):
     error    the commonest one: its type and line. The message can contain the values of a record
     others   the work that the other functions of its subscription or queue have done meanwhile
     most_s   for how long `MOST_SHARE` of its work had failed at its last failure
+
+    That failure was `last_age_s` ago. A process of 0.12.0 reports no such age.
     """
 
     group: str
@@ -106,6 +108,14 @@ class FailureShare(NamedTuple):
     others: int
     window_s: float
     most_s: float
+    last_age_s: float = 0.0
+
+
+class Rest(NamedTuple):
+    """A process has finished no work for `age_s`. `healthy_per_s` is that of its report before."""
+
+    age_s: float
+    healthy_per_s: float
 
 
 class ServiceReport(NamedTuple):
@@ -127,6 +137,13 @@ class ServiceReport(NamedTuple):
     troubles: tuple[Trouble, ...] = ()
     failures: tuple[FailureShare, ...] = ()
     version: str | None = None
+    rest: Rest | None = None
+
+    @property
+    def healthy_per_s(self) -> float:
+        """The records per second that it finishes in the groups and topics in which nothing fails."""
+        failing = {(share.group, share.topic) for share in self.failures}
+        return sum(rate for flow, rate in self.rates.items() if flow.group and (flow.group, flow.topic) not in failing)
 
     @property
     def groups(self) -> set[str]:
@@ -179,6 +196,8 @@ def encode_report(report: ServiceReport) -> bytes:
             value["troubles"] = troubles
         if failures:
             value["failures"] = failures
+        if report.rest is not None:
+            value["rest"] = tuple(report.rest)
         if report.version is not None:
             value["version"] = report.version
         text = orjson.dumps(value)
@@ -242,6 +261,7 @@ def decode_report(text: bytes) -> ServiceReport | None:
                 troubles=_decode_troubles(value.get("troubles")),
                 failures=_decode_failures(value.get("failures")),
                 version=shorten_name(value["version"]) if isinstance(value.get("version"), str) else None,
+                rest=_decode_rest(value.get("rest")),
             )
     return None
 
@@ -271,6 +291,13 @@ def _decode_run(row: Any) -> Run | None:
     match row:
         case [age_s, bool(has_failed), str(error), *_] if _is_amount(age_s):
             return Run(float(age_s), has_failed, error[:ERROR_CHARACTERS_MAX] if error.isidentifier() else "")
+    return None
+
+
+def _decode_rest(row: Any) -> Rest | None:
+    match row:
+        case [age_s, healthy_per_s, *_] if _is_amount(age_s) and _is_amount(healthy_per_s):
+            return Rest(float(age_s), float(healthy_per_s))
     return None
 
 

@@ -67,7 +67,7 @@ class Shop:
 async def test_no_key_is_left_in_silence_while_another_process_takes_over(
     connection: Connection, action: Action, after_s: float
 ) -> None:
-    shop = Shop(connection, Retry(attempts=3, backoff_s="1h") if action == "try-now" else None)
+    shop = Shop(connection, Retry(attempts=5, backoff_s="1h") if action == "try-now" else None)
     async with shop.build() as app:
         async with shop.build():
             await shop.fail_all(app)

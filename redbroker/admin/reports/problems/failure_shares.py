@@ -8,9 +8,10 @@ from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.admin.reports.problems.subjects import format_describe_command, get_subject
 from redbroker.admin.wording import list_names
 from redbroker.base.troubles import LASTING_S
-from redbroker.engine.reports.service_reports import FAILURES_MIN, MOST_SHARE, FailureShare
+from redbroker.engine.reports.service_reports import FAILURES_MIN, MOST_SHARE, FailureShare, Rest
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.dead_letters import DeadLetterRow
     from redbroker.admin.reports.problem_rows import Kind
     from redbroker.admin.reports.service_facts import ServiceFacts
     from redbroker.engine.reports.key_reports import ReportedKey
@@ -21,29 +22,34 @@ WINDOW_S_MAX = 300.0
 EFFECTS_OF_FAILURES: tuple[Kind, ...] = ("waiting_keys", "dead_letters")
 
 
-def explain_failures(facts: ServiceFacts, problems: Sequence[Problem]) -> None:
-    """Add the share and the commonest error to these problems, as far as failed attempts cause them.
+def explain_failures(facts: ServiceFacts, problems: Sequence[Problem], dead_letters: Sequence[DeadLetterRow]) -> None:
+    """Add to each problem the commonest error of its own keys or dead letters.
 
-    With enough failures, the headline gets both. Otherwise, the effect only names the error.
+    If enough work fails with such errors now, the headline gets that share and the error. Otherwise, the effect only
+    names the error.
     """
     reports = _list_running(facts)
     for problem in problems:
         if problem["kind"] not in (*EFFECTS_OF_FAILURES, "behind"):
             continue
+        errors = _count_own_errors(facts, problem, dead_letters)
         shares_by_process = [[share for share in report.failures if _concerns(problem, share)] for report in reports]
-        if problem["kind"] == "behind":  # failures need not cause a lag, so only the error of waiting keys is named
-            shares_by_process = []
-        own_shares = [share for shares in shares_by_process for share in shares]
-        failed = _count_failed(own_shares)
-        if failed >= FAILURES_MIN:
+        all_shares = [share for shares in shares_by_process for share in shares]
+        own_shares = [share for share in all_shares if share.error in errors]
+        # Failures need not cause a lag, so there only the error of waiting keys is named.
+        if _count_failed(own_shares) >= FAILURES_MIN and problem["kind"] != "behind":
+            failed = _count_failed(all_shares)
             total = failed + sum(map(_count_succeeded, shares_by_process))
             problem["sentence"] += f": {_format_share(failed / total)} of the work that is tried fails"
             problem["sentence"] += _format_error(own_shares)
-        elif error := _find_key_error(facts, problem) or _find_error(own_shares):
-            problem["effect"] += f" The commonest error is {error}."
+        elif error := max(errors, key=lambda error: errors[error], default=""):
+            is_sample = problem["kind"] == "dead_letters" and errors.total() < (problem["count"] or 0)
+            problem["effect"] += f" One has failed with {error}." if is_sample else f" The commonest error is {error}."
 
 
-def find_failing_work(facts: ServiceFacts, problems: Sequence[Problem]) -> Iterator[Problem]:
+def find_failing_work(
+    facts: ServiceFacts, problems: Sequence[Problem], dead_letters: Sequence[DeadLetterRow]
+) -> Iterator[Problem]:
     """Yield a problem for each service in which nearly all work fails, or else each function in which most does.
 
     The second is left out if one of `problems` has the share already.
@@ -65,7 +71,11 @@ def find_failing_work(facts: ServiceFacts, problems: Sequence[Problem]) -> Itera
         for share in shares:
             shares_by_function[share.group, share.function].append(share)
         for own_shares in shares_by_function.values():
-            is_explained = any(_concerns(problem, own_shares[0]) for problem in explaining)
+            error = _find_error(own_shares)
+            is_explained = any(
+                _concerns(problem, own_shares[0]) and error in _count_own_errors(facts, problem, dead_letters)
+                for problem in explaining
+            )
             if _keeps_failing(own_shares) and _measure_share(own_shares) >= MOST_SHARE and not is_explained:
                 yield _describe_function(facts, service, own_shares)
 
@@ -110,7 +120,7 @@ def _extend_share(share: FailureShare, held_count: int, held_s: float) -> Failur
         failed=share.failed + held_count,
         succeeded=round(share.succeeded * factor),
         others=round(share.others * factor),
-        most_s=max(share.most_s, held_s),
+        most_s=max(share.most_s, held_s - share.last_age_s, LASTING_S),  # its keys have failed for long enough
     )
 
 
@@ -119,12 +129,18 @@ def _list_keys(facts: ServiceFacts, group: str, topic: str) -> list[ReportedKey]
     return [key for report in reports for key in report.oldest if key.topic == topic]
 
 
-def _find_key_error(facts: ServiceFacts, problem: Problem) -> str:
-    """Return the commonest error of the keys that wait in a problem, or "". Unlike a share, it outlasts a restart."""
+def _count_own_errors(facts: ServiceFacts, problem: Problem, dead_letters: Sequence[DeadLetterRow]) -> Counter[str]:
+    """Return how many dead letters or waiting keys of a problem have each error. They outlast a restart."""
+    counts = Counter[str]()
     if problem["kind"] == "dead_letters":
-        return ""
-    keys = [key for reader in problem["readers"] for key in _list_keys(facts, reader["group"], reader["topic"])]
-    return max(keys, key=lambda key: key.cause_count).cause if keys else ""
+        for row in dead_letters:
+            if row["topic"] == problem["name"]:
+                counts.update(row.get("causes", {}))
+        return counts
+    for reader in problem["readers"]:
+        for key in _list_keys(facts, reader["group"], reader["topic"]):
+            counts[key.cause] = max(counts[key.cause], key.cause_count)
+    return counts
 
 
 def _describe_service(facts: ServiceFacts, service: str, shares: Sequence[FailureShare], share: float) -> Problem:
@@ -166,7 +182,13 @@ def _describe_function(facts: ServiceFacts, service: str, shares: Sequence[Failu
 
 
 def _list_running(facts: ServiceFacts) -> list[ServiceReport]:
-    return [seen.report for seen in facts.processes if facts.is_running(seen)]
+    """Return the reports of the running processes. The ages in their shares count until now."""
+    reports = []
+    for seen in filter(facts.is_running, facts.processes):
+        age_s = (facts.now_ms - seen.time_ms) / 1000
+        shares = tuple(share._replace(last_age_s=share.last_age_s + age_s) for share in seen.report.failures)
+        reports.append(seen.report._replace(failures=shares))
+    return reports
 
 
 def _concerns(problem: Problem, share: FailureShare) -> bool:
@@ -200,16 +222,15 @@ def _measure_service_share(reports: Sequence[ServiceReport], shares: Sequence[Fa
     """Return which part of all work of a service fails, from 0 to 1.
 
     Where nothing fails, the amount of work is estimated from its rate: over the window in which the failures were
-    counted, or over `held_s` if records have gathered behind failed keys for longer.
+    counted, or over `held_s` if records have gathered behind failed keys for longer. Rates fall when the calls end, so
+    a process that rests counts with its last ones, for the time until then.
     """
-    healthy_per_s = 0.0
+    window_s = max(min(max(shares, key=lambda share: share.failed).window_s, WINDOW_S_MAX), held_s)
+    succeeded = 0.0
     for report in reports:
-        failing = {(share.group, share.topic) for share in report.failures}
-        for flow, rate in report.rates.items():
-            if flow.group and (flow.group, flow.topic) not in failing:
-                healthy_per_s += rate
-    window_s = min(max(shares, key=lambda share: share.failed).window_s, WINDOW_S_MAX)
-    succeeded = healthy_per_s * max(window_s, held_s) + sum(_count_succeeded(report.failures) for report in reports)
+        rest = report.rest or Rest(age_s=0.0, healthy_per_s=0.0)
+        succeeded += max(report.healthy_per_s * window_s, rest.healthy_per_s * (window_s - rest.age_s))
+        succeeded += _count_succeeded(report.failures)
     failed = _count_failed(shares)
     return failed / (failed + succeeded)
 
@@ -232,4 +253,4 @@ def _format_share(share: float) -> str:
 
 
 def _find_beginning(facts: ServiceFacts, shares: Sequence[FailureShare]) -> int:
-    return facts.now_ms - round(max(share.most_s for share in shares) * 1000)
+    return facts.now_ms - round(max(share.most_s + share.last_age_s for share in shares) * 1000)

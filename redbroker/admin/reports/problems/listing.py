@@ -54,13 +54,30 @@ def list_problems(
         *find_left_topics(facts),
         *_find_unknown(storage_problems, facts, service_map, dead_letters),
     ]
-    problems += list(find_failing_work(facts, problems))
+    problems += list(find_failing_work(facts, problems, dead_letters or []))
     add_troubles(facts, problems)
-    explain_failures(facts, problems)
+    explain_failures(facts, problems, dead_letters or [])
+    _name_services(service_map, problems)
     for problem in problems:
         if is_dismissed(problem, facts.dismissals):
             problem["severity"] = "dismissed"
     return sort_problems(problems)
+
+
+def _name_services(service_map: ServiceMap, problems: Sequence[Problem]) -> None:
+    """Say in the problems of groups which services these belong to, unless that is said already."""
+    services_by_reader = defaultdict[tuple[str, str], set[str]](set)
+    for link in service_map["links"]:
+        if link["service"] != link["group"]:  # a group whose service is unknown stands for it
+            services_by_reader[link["group"], link["topic"]].add(link["service"])
+    for problem in problems:
+        readers = [(reader["group"], reader["topic"]) for reader in problem["readers"]]
+        services = sorted({service for reader in readers for service in services_by_reader[reader]})
+        if not services or problem["subject"] not in ("group", "queue", "topic"):
+            continue
+        names = join_names("service", problem["services"] or services)
+        if names not in problem["effect"] + problem["remedy"]:
+            problem["effect"] = f"{problem['effect']} This concerns {names}.".lstrip()
 
 
 def _find_unknown(

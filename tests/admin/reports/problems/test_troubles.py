@@ -128,7 +128,9 @@ def test_the_share_of_a_group_includes_its_healthy_functions() -> None:
         report = ServiceReport("shop", "sdk", "pod:1", {}, failures=shares)
         facts = ServiceFacts(NOW_MS, frozenset({"orders"}), groups={}, processes=[SeenReport(NOW_MS, report)])
         problem: Any = {"kind": "dead_letters", "sentence": "", "readers": [{"group": "billing", "topic": "orders"}]}
-        failure_shares.explain_failures(facts, [problem])
+        problem["name"] = "billing.dlq"
+        letters: Any = {"topic": "billing.dlq", "causes": {SHARE.error: 100}}
+        failure_shares.explain_failures(facts, [problem], [letters])
         return str(problem["sentence"])
 
     assert explain(SHARE).startswith(": 100% of the work")
