@@ -251,6 +251,7 @@ ErrorKind = Literal[
     "redis_is_replica",
     "redis_closed_handshake",  # it has closed the connection during the TLS handshake
     "redis_lost_data",
+    "other_database",  # a group belongs to another database than that of this process, which may be a preview
 ]
 """The causes that RedBroker itself distinguishes, although they share their error code with others."""
 

@@ -173,6 +173,7 @@ class ClientDelayedEvents(Protocol):
         acks: int,
         timeout_ms: int,
         transaction: tuple[str, ProducerEpoch] | None = None,
+        is_kept_by_caller: bool = False,
     ) -> None: ...
 
 

@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from redbroker.app.calls.labels import build_own_label
+from redbroker.base.errors import KafkaError
 from redbroker.engine.reports.service_reporter import Counters
-from redbroker.engine.reports.service_reports import Flow, OutboxState, Run
+from redbroker.engine.reports.service_reports import REFUSED, Flow, OutboxState, Run
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
@@ -41,7 +42,9 @@ class ServiceCounters:
     def note_end(self, error: BaseException | None) -> None:
         """Note the exception that ends the run, unless it only asks for a stop, as a cancellation or Ctrl-C does."""
         is_failing_exit = isinstance(error, SystemExit) and error.code not in STOP_EXIT_CODES
-        if isinstance(error, Exception) or is_failing_exit:
+        if isinstance(error, KafkaError) and error.kind == "other_database":
+            self._error_type = REFUSED
+        elif isinstance(error, Exception) or is_failing_exit:
             self._error_type = type(error).__name__
 
     def read(self, runners: list[Runner]) -> Counters:

@@ -134,6 +134,7 @@ class DelayedQueue(PartitionQueue):
             acks=self._config.acks,
             timeout_ms=self._config.request_timeout_ms,
             transaction=transaction,
+            is_kept_by_caller=batch.count_by_headers(self._state.is_sent_again) == len(batch),
         )
 
     def _encode_event(self, record: Record) -> bytes:

@@ -40,11 +40,13 @@ class RemoteDelayedEvents:
         acks: int,
         timeout_ms: int,
         transaction: tuple[str, ProducerEpoch] | None = None,
+        is_kept_by_caller: bool = False,
     ) -> None:
         """Send uncompressed events to the leader of their partition. Raises UNSUPPORTED_VERSION on Apache Kafka.
 
         The worker keeps them until they are due. `sender` and `number` identify this call, so that a repetition stores
         nothing twice. `transaction` has the transactional id and the producer, if the events belong to one.
+        The request has no field for `is_kept_by_caller`, so the worker watches all events.
         """
         if reason := self.find_missing_support(topic.name):
             raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, reason)

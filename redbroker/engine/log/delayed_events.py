@@ -113,6 +113,7 @@ class DelayedEvents:
         acks: int,
         timeout_ms: int,
         transaction: tuple[str, ProducerEpoch] | None = None,
+        is_kept_by_caller: bool = False,
     ) -> None:
         """Store events that are appended to a partition when they are due. Raises KafkaError as an append would.
 
@@ -120,7 +121,8 @@ class DelayedEvents:
         that is repeated with the same two stores nothing twice. So a sender has only one call under way per partition.
 
         With `transaction`, a transactional id and its producer, the partition is added to the open transaction, and the
-        events are stored only if that commits.
+        events are stored only if that commits. With `is_kept_by_caller`, a loss of them is not logged: the caller finds
+        and repairs it.
         """
         _check_call(events, number)
         if not events:
@@ -134,7 +136,16 @@ class DelayedEvents:
         await self._mark(topic)
         waits_for_copies = acks == ACKS_ALL or transaction is not None
         copies = self._durability.required_copies(topic, target.slot) if waits_for_copies else 0
-        write = partial(self._write, target, events, sender=sender, number=number, copies=copies, timeout_ms=timeout_ms)
+        write = partial(
+            self._write,
+            target,
+            events,
+            sender=sender,
+            number=number,
+            copies=copies,
+            timeout_ms=timeout_ms,
+            is_kept_by_caller=is_kept_by_caller,
+        )
         if transaction is None:
             await write()
             return
@@ -187,6 +198,7 @@ class DelayedEvents:
         number: int,
         copies: int,
         timeout_ms: int,
+        is_kept_by_caller: bool,
         transaction: str = "",
         name: str = "",
     ) -> None:
@@ -219,10 +231,12 @@ class DelayedEvents:
             previous_number = await self._run(partition, args, copies, timeout_ms)
         if written.delayed_jobs is None:
             written.delayed_jobs = StoredEvents(self._storage, partition.keys.producers)
-        if isinstance(written.delayed_jobs, StoredEvents):  # in a queue, its jobs are watched instead
-            written.delayed_jobs.add(
-                sender, max(number, previous_number), previous_number, _find_longest_wait_s(events)
-            )
+        stored_events = written.delayed_jobs
+        if not isinstance(stored_events, StoredEvents):  # in a queue, its jobs are watched instead
+            return
+        stored_events.note_predecessor(sender, previous_number)
+        if not is_kept_by_caller:
+            stored_events.add(sender, max(number, previous_number), _find_longest_wait_s(events))
 
     async def _run(self, partition: Partition, args: Sequence[Argument], copies: int, timeout_ms: int) -> int:
         """Run store_events.lua once, and wait until `copies` copies have the events. Return its reply."""

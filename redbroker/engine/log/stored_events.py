@@ -43,18 +43,20 @@ class StoredEvents:
         """Whether all calls are forgotten."""
         return not self._calls
 
-    def add(self, sender: int, number: int, previous_number: int, wait_s: float) -> None:
-        """Remember a call that has found `previous_number` in Redis, and whose last event is due in `wait_s`.
+    def note_predecessor(self, sender: int, previous_number: int) -> None:
+        """Note which was the sender's last call that Redis knew when a new one came.
 
-        `previous_number` is that of the sender's last call that Redis knew. If it is lower than the one remembered
-        here, a call may be lost, and `_gap_s` makes `are_stored` return False.
+        If it is lower than the one remembered here, a call may be lost, and `_gap_s` makes `are_stored` return False.
         """
-        now_s = asyncio.get_running_loop().time()
-        self._last_due_s = max(self._last_due_s, now_s + wait_s)
         last_call = self._calls.get(sender)
         if last_call is not None and previous_number < last_call.number:
-            self._gap_s = now_s
-        if last_call is not None or len(self._calls) < SENDERS_MAX:
+            self._gap_s = asyncio.get_running_loop().time()
+
+    def add(self, sender: int, number: int, wait_s: float) -> None:
+        """Remember a call whose last event is due in `wait_s`."""
+        now_s = asyncio.get_running_loop().time()
+        self._last_due_s = max(self._last_due_s, now_s + wait_s)
+        if sender in self._calls or len(self._calls) < SENDERS_MAX:
             self._calls[sender] = LastCall(number, now_s)
 
     def needs_check(self, checked_s: float, now_s: float) -> bool:
@@ -82,6 +84,8 @@ class StoredEvents:
         It has them if it knows the last call of each sender, and no call has missed its predecessor (`_gap_s`).
         """
         calls = dict(self._calls)
+        if not calls:
+            return True
         fields = [f"before sender {sender:016x}" for sender in calls]
         entries = await self._storage.call(self._producers_key, "HMGET", self._producers_key, *fields)
         for call, entry in zip(calls.values(), entries, strict=True):

@@ -44,6 +44,8 @@ ERROR_CHARACTERS_MAX = 100
 OUTBOX_STUCK_S = 5.0
 """A relay that works has sent each row within this time."""
 ERASED_REASON = "an erasure has removed the error message; see the log of the service"
+REFUSED = "RefusedDatabase"
+"""The `error` of a run whose group belongs to another database."""
 PENDING = ""
 """The `version` of an app that has not described its types yet."""
 

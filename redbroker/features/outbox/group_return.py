@@ -212,7 +212,7 @@ class GroupReturn:
         if comparison.owner_id not in (None, comparison.stored.database_id):
             command = format_command("group seek", self._group, options=["--topic", self._topic, "--to", "start"])
             message = OTHER_DATABASE.format(group=self._group, topic=self._topic, command=command)
-            raise KafkaError(ErrorCode.INVALID_REQUEST, message)
+            raise KafkaError(ErrorCode.INVALID_REQUEST, message, kind="other_database")
 
     def _refuse_copy(self, comparison: Comparison) -> None:
         """Raise INVALID_REQUEST if a member has stored a checkpoint elsewhere since this one left, and stays."""
@@ -222,7 +222,7 @@ class GroupReturn:
             if seal.stamp > self._stamps_at_leaving.setdefault(partition, seal.stamp):
                 self._refusal_due_s = min(self._refusal_due_s, time.monotonic() + COPY_S)
         if time.monotonic() >= self._refusal_due_s:
-            raise KafkaError(ErrorCode.INVALID_REQUEST, COPY.format(group=self._group))
+            raise KafkaError(ErrorCode.INVALID_REQUEST, COPY.format(group=self._group), kind="other_database")
 
     async def _move(self, comparison: Comparison) -> None:
         """Commit the positions that the database has, and say so."""

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from redbroker import RedBroker
+from redbroker import KafkaError, RedBroker
+from tests.admin.reports.problems.test_left_behind import find
 from tests.features.outbox.billing_service import Billing, Books
 from tests.features.outbox.test_group_watch import books as books
 from tests.features.outbox.test_group_watch import list_warnings
@@ -64,6 +65,18 @@ async def test_a_preview_is_refused(valkey: Server, books: Books, tmp_path: Path
             await books.wait_for(range(30))
     preview_books.engine.dispose()
     assert preview.calls == []
+
+
+async def test_a_refused_preview_is_no_crash_loop(valkey: Server, books: Books, tmp_path: Path) -> None:
+    preview_books = Books(tmp_path / "preview.db")
+    async with Billing(valkey.url, books.engine, calls_is_new=True).running() as production:
+        await production.send(range(10))
+        await production.wait_for_commits(10)
+        for _ in range(3):
+            with pytest.raises(KafkaError, match="belongs to another database"):
+                await asyncio.to_thread(Billing(valkey.url, preview_books.engine, calls_is_new=True).app.run)
+        assert [problem["sentence"] for problem in await find(production.app.connection)] == []
+    preview_books.engine.dispose()
 
 
 async def test_another_handler_of_the_app_stores_no_checkpoint_and_stays(valkey: Server, books: Books) -> None:

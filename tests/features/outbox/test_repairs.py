@@ -174,7 +174,9 @@ async def test_a_relay_repairs_before_its_first_send(server: Server, engine: sa.
         assert await second.read() == ["a:1", "a:2", "a:3", "a:4"]
 
 
-async def test_only_lost_deadlines_and_jobs_are_sent_again(server: Server, shop: Shop) -> None:
+async def test_only_lost_deadlines_and_jobs_are_sent_again(
+    server: Server, shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
     def count_waiting() -> Counter[str]:
         keys = server.command("KEYS", "*:delayed_batches")
         return sum((Counter({key.decode()[4:9]: server.command("HLEN", key)}) for key in keys), Counter())
@@ -191,6 +193,8 @@ async def test_only_lost_deadlines_and_jobs_are_sent_again(server: Server, shop:
     await until(lambda: shop.app.health()["outbox"]["sent"] == 9 and not shop.count("outbox"), 30)
     assert count_waiting() == {"order": 2, "mails": 3}
     assert await shop.app.job(lost_id).cancel()
+    await until(shop.app.connection.engine.lost_writes.check)
+    assert "delayed events that this process has sent" not in caplog.text
 
 
 async def test_a_trim_a_deletion_and_a_whole_restart_resend_nothing(server: Server, shop: Shop) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.admin.wording import format_duration
 from redbroker.engine.reports.service_reporter import find_longest_silence_s
+from redbroker.engine.reports.service_reports import REFUSED
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.service_facts import ServiceFacts
@@ -56,7 +57,8 @@ def find_crash_loops(facts: ServiceFacts, service_map: ServiceMap) -> list[Probl
     crashes_by_service = defaultdict[str, list[Crash]](list)
     for seen in reversed(facts.runs):
         crash = _find_crash(facts, seen)
-        if crash is not None and facts.now_ms - crash.seen_ms <= WINDOW_MS:
+        # A preview that is refused has the name of the service, but says nothing about it.
+        if crash is not None and crash.error != REFUSED and facts.now_ms - crash.seen_ms <= WINDOW_MS:
             crashes_by_service[seen.report.service].append(crash)
     return [
         _describe_loop(facts, service_map, service, crashes)
