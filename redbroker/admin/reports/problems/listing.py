@@ -68,7 +68,7 @@ def _name_services(service_map: ServiceMap, problems: Sequence[Problem]) -> None
     """Say in the problems of groups which services these belong to, unless that is said already."""
     services_by_reader = defaultdict[tuple[str, str], set[str]](set)
     for link in service_map["links"]:
-        if link["service"] != link["group"]:  # a group whose service is unknown stands for it
+        if link["group"] and link["service"] != link["group"]:  # a group whose service is unknown stands for it
             services_by_reader[link["group"], link["topic"]].add(link["service"])
     for problem in problems:
         readers = [(reader["group"], reader["topic"]) for reader in problem["readers"]]
