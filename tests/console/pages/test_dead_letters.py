@@ -119,8 +119,8 @@ def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site:
     tab.get_by_label("Value").fill('{\n"order": 7, "customer": "ann"}')
     tab.get_by_role("button", name="Send", exact=True).click()
     assert tab.locator("h1").inner_text() == "1 dead letter resent"
-    tab.reload()  # the browser sends the form again
-    assert tab.locator("h1").inner_text() == "0 dead letters resent"
+    assert tab.reload().request.method == "GET"
+    assert tab.locator("h1").inner_text() == "KeyError: 'customer'"
     assert site.run(orders) == [(b'{\n"order": 7, "customer": "ann"}', CORRECTED_HEADERS)]
 
 

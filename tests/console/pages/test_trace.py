@@ -358,7 +358,7 @@ def test_a_message_that_cannot_be_decoded_leads_to_correcting_or_dismissing(
     assert ("Correct…" in browser.text) == can_correct
     if can_correct:
         browser.follow("Correct…")
-        assert '<details id="correct" open>' in browser.response.text
+        assert '<textarea id="correct"' in browser.response.text
 
 
 @contextmanager
