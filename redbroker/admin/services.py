@@ -3,8 +3,6 @@
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.engine.rules.assigned_group import AssignedGroup
-from redbroker.engine.rules.consumer_group import ConsumerGroup
 from redbroker.engine.rules.reconciliation import Member, get_label
 
 if TYPE_CHECKING:
@@ -30,18 +28,6 @@ def list_running_labels(group: Group) -> list[MemberLabel | None]:
         if not has_stopped:
             labels.append(get_label(member))
     return labels
-
-
-def find_last_services(group: Group) -> dict[str, str]:
-    """Return by topic the service that a group has last had there, also if its members are dead."""
-    services: dict[str, str] = {}
-    if isinstance(group, AssignedGroup):
-        for member in group.members.values():
-            if member.label is not None:
-                services |= dict.fromkeys(group.subscribed_names(member), member.label.service)
-    if isinstance(group, ConsumerGroup):
-        services |= {topic: service for topic, (service, _) in group.handlers.items()}
-    return services
 
 
 def list_processes(members: Iterable[MemberRow]) -> list[Process]:

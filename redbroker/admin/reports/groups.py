@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, TypeGuard
 from redbroker.admin.applications import is_application_name
 from redbroker.admin.reports.dead_letters import DeadLetterRow
 from redbroker.admin.reports.lag import drop_hidden_topics
+from redbroker.admin.reports.last_services import find_last_services
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.reports.skipped import SkippedRow, count_skipped
 from redbroker.admin.reports.waiting_keys import WaitingKeyRow, build_key_rows, count_keys, load_reports
-from redbroker.admin.services import find_last_services
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.lag_types import NotDue

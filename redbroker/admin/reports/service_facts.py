@@ -10,9 +10,9 @@ from redbroker.admin.reports.delayed_events import DelayedEventsRow, summarize_t
 from redbroker.admin.reports.dismissals import load_dismissals
 from redbroker.admin.reports.expiring import Expiring, Held, find_kept_topics, load_expiring, load_held
 from redbroker.admin.reports.lag import LagRow, index_own_lags
+from redbroker.admin.reports.last_services import find_last_services
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.reports.skipped import Skips, load_skips
-from redbroker.admin.services import find_last_services
 from redbroker.base.client_names import name_kafka_client
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks

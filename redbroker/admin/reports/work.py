@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 
 from redbroker.admin.reports.dead_letters import count_open_letters
+from redbroker.admin.reports.last_services import find_last_services
 from redbroker.admin.reports.topics import (
     count_records_in_ranges,
     load_reading_applications,
     require_topic,
     require_valid_ranges,
 )
-from redbroker.admin.services import find_last_services
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, list_retry_stems, may_be_stem, read_retry_source
 from redbroker.base.types import TopicPartition
