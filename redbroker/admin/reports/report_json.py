@@ -11,6 +11,7 @@ LIMITS_OPTION = "limits"
 """The option of a request whose sender understands `LIMIT_KEY`."""
 LIMIT_KEY = "rb-at-most"
 """The only key of an object that stands for an `AtMost`."""
+JSON_TYPES: tuple[Any, ...] = (dict, list, str, int)
 
 
 def dump_report(report: object, *, marks_limits: bool) -> bytes:
@@ -31,7 +32,7 @@ def _convert_subclass(value: object) -> object:
     """Return what to write for an instance of a subclass of a type of JSON, such as a `Counter`."""
     if isinstance(value, AtMost):
         return {LIMIT_KEY: int(value)}
-    for json_type in (dict, list, str, int):
+    for json_type in JSON_TYPES:
         if isinstance(value, json_type):
             return json_type(value)
     raise TypeError(f"A report cannot contain {type(value).__name__}.")
