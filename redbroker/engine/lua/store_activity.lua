@@ -3,8 +3,8 @@
 -- If `needs_group` is 1, it does nothing without the group.
 --
 -- `reports` has "<time> <report>" of each field, and `times` the fields by this time. An empty report deletes its
--- field. A field is also deleted after `keep_ms`, or if there are `fields_max` newer ones. If nothing is stored any more,
--- the last fields stay for `expire_ms`.
+-- field. A field is also deleted after `keep_ms`, or if there are `fields_max` newer ones. If nothing is stored any
+-- more, the last fields stay for `expire_ms`.
 --
 -- With `has_owners`, each field begins with its owner and a space. If there are too many fields, the owner with the
 -- most loses its oldest one, so that no user can push out the reports of others.
