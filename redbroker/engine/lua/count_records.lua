@@ -9,7 +9,7 @@
 -- Batches are only read where an offset may have no record: after transactions, a compaction, an erasure or a mirror.
 --
 -- `is_exact` is 0 if `records` may be too high: such offsets may be in the bucket, which a script cannot read, or too
--- many transactions were aborted to tell whether a long one is among them.
+-- many transactions were aborted to know whether a long one is among them.
 --
 -- If the range begins or ends inside a batch that has lost records, only its records show which offsets are left. So it
 -- is not counted, and the caller gets it in `cut_batches`, as {base offset, batch}.
