@@ -42,7 +42,8 @@ def number_objects() -> None:
 
     def number_classes(name: str, module: ModuleType) -> None:
         for each in list(vars(module).values()) if name.startswith(("redbroker.", "tests.")) else ():
-            if isinstance(each, type) and each.__module__ == name and each.__hash__ is object.__hash__:
+            is_class = issubclass(type(each), type)  # `isinstance` would load a lazy object, such as Django's settings
+            if is_class and each.__module__ == name and each.__hash__ is object.__hash__:
                 with contextlib.suppress(TypeError):  # a class of the C code
                     each.__hash__ = number  # type: ignore[method-assign, assignment]
 
