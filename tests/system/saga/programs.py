@@ -17,12 +17,12 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from sqlalchemy import text
+from sqlalchemy import event, text
 
 from examples.services import saga
 from redbroker import Context, KafkaError, Producer
 from tests.system.faults.history import History
-from tests.system.saga.stage import BAD_DEPLOY, CLOSED_FILE, DEADLINE_AS_JOB, HISTORY_FILE, PAY_WITHIN_S
+from tests.system.saga.stage import BAD_DEPLOY, CLOSED_FILE, DEADLINE_AS_JOB, HISTORY_FILE, PAY_WITHIN_S, WAIT_S
 
 ORDERS_PER_S = 8
 CLOSE_CALL_S = 0.2
@@ -54,6 +54,12 @@ def declare_deadline_job() -> Callable[[int, str], None]:
     return place
 
 
+def wait_long_for_locks() -> None:
+    """SQLite serves its writers in no order. On a busy machine, one of them can be passed over for more than 5 s."""
+    saga.engine.dispose()
+    event.listen(saga.engine, "connect", lambda db, _: db.execute(f"PRAGMA busy_timeout = {WAIT_S * 1_000:.0f}"))
+
+
 def draw_hesitation(order: int) -> float | None:
     """Return after how many seconds a customer pays: at once, just about in time, too late, or never."""
     close_call_s = PAY_WITHIN_S + random.uniform(-CLOSE_CALL_S, CLOSE_CALL_S)
@@ -61,12 +67,15 @@ def draw_hesitation(order: int) -> float | None:
     return hesitations_s[order % len(hesitations_s)]
 
 
-async def buy(order: int, place: Callable[[int, str], None], bank: Producer, history: History) -> None:
-    """Place an order and perhaps pay it. The times in the history enclose each of the two."""
+async def place_order(order: int, place: Callable[[int, str], None], history: History) -> None:
+    """Place an order. The times in the history enclose that."""
     history.add("place", "invoke", order=order, earliest_timestamp_ms=int((time.time() + PAY_WITHIN_S) * 1_000))
     await asyncio.to_thread(place, order, f"{PAY_WITHIN_S}s")
     history.add("place", "ok", order=order)
 
+
+async def pay(order: int, bank: Producer, history: History) -> None:
+    """Pay for an order, unless its customer never does."""
     hesitation_s = draw_hesitation(order)
     if hesitation_s is None:
         return
@@ -82,11 +91,13 @@ async def buy(order: int, place: Callable[[int, str], None], bank: Producer, his
 
 async def run_customers(place: Callable[[int, str], None], history: History) -> None:
     """Buy until the shop closes. Without a running app, this process appends no deadline itself."""
-    async with Producer(os.environ["REDBROKER_STORAGE_URL"]) as bank, asyncio.TaskGroup() as purchases:
+    wait_long_for_locks()
+    async with Producer(os.environ["REDBROKER_STORAGE_URL"]) as bank, asyncio.TaskGroup() as payments:
         for order in itertools.count():
             if os.access(CLOSED_FILE, os.F_OK):
                 return
-            purchases.create_task(buy(order, place, bank, history))
+            await place_order(order, place, history)  # one at a time, so that a slow machine gets fewer orders
+            payments.create_task(pay(order, bank, history))
             await asyncio.sleep(1 / ORDERS_PER_S)
 
 

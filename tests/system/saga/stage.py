@@ -42,6 +42,7 @@ WATCH_INTERVAL_S = 0.05
 WAIT_S = 120.0
 READ_BYTES = 1 << 24
 HELD_PAYMENTS_MIN = 3
+LOG_END_CHARS = 6_000
 
 Process = subprocess.Popen[bytes]
 
@@ -84,7 +85,7 @@ class Stage:
         self._folder = folder
         self._flaws = flaws
         self._services: list[Process] = []
-        self._processes: list[Process] = []
+        self._logs: dict[Process, Path] = {}  # of the running processes
         self._process_numbers = itertools.count(1)
         self._seen_at: dict[tuple[int, int], float] = {}
         self._has_ended = threading.Event()
@@ -214,7 +215,8 @@ class Stage:
         """Wait for a condition. Fail at once if a process or the watcher has ended."""
 
         def is_met() -> bool:
-            assert all(process.poll() is None for process in self._processes), f"a process has ended: {self._folder}"
+            for process, log in self._logs.items():
+                assert process.poll() is None, f"{log} has ended:\n{log.read_text()[-LOG_END_CHARS:]}"
             if self._seen_at and self._watcher.done():
                 self._watcher.result()
             return condition()
@@ -241,16 +243,17 @@ class Stage:
         for process in services:
             assert process.wait(WAIT_S) == 0, f"see {self._folder}"
             self._services.remove(process)
-            self._processes.remove(process)
+            del self._logs[process]
 
     def _spawn(self, role: str, *flaws: str) -> Process:
         command = [sys.executable, "-m", "tests.system.saga.programs", role, *self._flaws, *flaws]
         environment = os.environ | {"PYTHONPATH": str(ROOT), "REDBROKER_STORAGE_URL": self._redis.url}
-        with (self._folder / f"{role}-{next(self._process_numbers)}.log").open("w") as log:
+        path = self._folder / f"{role}-{next(self._process_numbers)}.log"
+        with path.open("w") as log:
             process = subprocess.Popen(
                 command, cwd=self._folder, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log
             )
-        self._processes.append(process)
+        self._logs[process] = path
         return process
 
     def _kill_services(self, services: list[Process]) -> None:
@@ -267,8 +270,8 @@ class Stage:
     def _kill(self, process: Process) -> None:
         process.kill()
         process.communicate()
-        self._processes.remove(process)
+        del self._logs[process]
 
     def _kill_all(self) -> None:
-        for process in list(self._processes):
+        for process in list(self._logs):
             self._kill(process)
