@@ -783,8 +783,8 @@ ALERTS = [
         "Group {{ $labels.group }} skips records of {{ $labels.topic }} that it cannot decode.",
     ),
     Alert(
-        "SkippedEvents",
-        hold("SkippedEvents", select("unexpected_events"), f"{READER}, severity"),
+        "UnexpectedEvents",
+        hold("UnexpectedEvents", select("unexpected_events"), f"{READER}, severity"),
         "0m",
         OF_PROBLEM,
         "Group {{ $labels.group }} has skipped events of {{ $labels.topic }} whose type it does not know.",

@@ -52,7 +52,7 @@ ALERTS_BY_PROBLEM = {
     "stopped warning service": "ServiceOutboxBehind",
     "dead_letters warning topic g": "AppBuriesRecords",
     "dead_letters warning topic": "DeadLettersArrive",
-    "unexpected_events warning group g": "SkippedEvents",
+    "unexpected_events warning group g": "UnexpectedEvents",
     "skipped_records warning group g": "AppSkipsRecords",
     "late_records warning group g": "LateRecords",
 }

@@ -319,7 +319,7 @@ async def dead_letters_are_open_or_closed(stage: Stage, is_twin: bool) -> None:
         await dismiss(stage.connection, "orders.dlq", 0, 1)
 
 
-@row("warning unexpected_events", "SkippedEvents", services={"shop": "warning"}, count=1, ends_by="dismissal")
+@row("warning unexpected_events", "UnexpectedEvents", services={"shop": "warning"}, count=1, ends_by="dismissal")
 async def a_skipped_type_is_unknown_or_declared(stage: Stage, is_twin: bool) -> None:
     await stage.engine.topics.create("orders", 1)
     await shop.send(stage.connection, b'{"type": "returned"}')
