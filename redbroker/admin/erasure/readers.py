@@ -1,7 +1,7 @@
 """The groups that read the topic of an erasure: what they have not handled, and what they have reported."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import value_or_raise
@@ -79,14 +79,22 @@ def count_unhandled(all_progress: Iterable[Progress], records: Mapping[int, Sequ
     return dict(counts)
 
 
-async def remove_old_reports(engine: Engine, topics: Collection[str], groups: Iterable[str]) -> None:
+async def remove_old_reports(engine: Engine, topics: Collection[str], readers: Container[str]) -> None:
     """Remove the keys and error messages that processes have left in their reports about these topics.
 
-    Running members replace their reports by themselves, and must have had the time for that.
+    Running members replace their reports by themselves, and must have had the time for that. A group that is not among
+    the `readers` may have been one, so it loses the reports that name a topic.
     """
     activity = engine.activity
-    for group in groups:
-        reports = await activity.read(group, "outages")
+    quoted_topics = [f'"{topic}"'.encode() for topic in topics]
+    for group in [listed.name for listed in await engine.groups.list()]:
+        reports = {
+            name: report
+            for name, report in (await activity.read(group, "outages")).items()
+            if group in readers or any(topic in report.text for topic in quoted_topics)
+        }
+        if not reports:
+            continue
         now_ms = await activity.now_ms(group)
         old_names = [name for name, report in reports.items() if now_ms - report.time_ms > RENEWED_MS]
         if deletions := {name: b"" for name in old_names if not name.endswith(ANSWERS_SUFFIX)}:

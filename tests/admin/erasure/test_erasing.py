@@ -10,9 +10,9 @@ from uuid import UUID
 
 import pytest
 
-from redbroker import Admin, Connection, Context, Producer, RedBroker, Retry, TopicPartition
+from redbroker import Admin, Connection, Consumer, Context, Producer, RedBroker, Retry, TopicPartition
 from redbroker.admin.dead_letters.letters import find_dead_letter_topics
-from redbroker.admin.erasure import erasing
+from redbroker.admin.erasure import erasing, readers
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.dead_letters import load_open_dead_letters
@@ -23,6 +23,7 @@ from redbroker.client.remote.channel import Channel
 from redbroker.engine.erasure.selection import erase_from_batch
 from redbroker.engine.log.offset_ranges import take_resend_lease
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.reports.key_reports import KeyReport, ReportedKey, encode_key_report
 from redbroker.settings.config import Settings
 from tests.client.conftest import connection as connection
 from tests.support.command import as_json_in_process
@@ -53,6 +54,24 @@ async def send(url: str, topic: str, key: bytes, headers: Any = (), *, count: in
 def list_keys(valkey: Server, topic: str) -> list[bytes | None]:
     logs = sorted(read_stored(valkey).items())
     return [record.key for (name, _), log in logs if name == topic for record in log.records]
+
+
+async def test_the_report_of_a_group_that_has_forgotten_the_topic_goes_too(
+    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(readers, "RENEWED_MS", -1)  # no member runs
+    engine = connection.engine
+    for topic in ("orders", "payments"):
+        await send(valkey.url, topic, b"other")
+    async with Consumer("payments", group_id="billing", auto_offset_reset="earliest", storage=connection) as consumer:
+        await anext(aiter(consumer))
+    for topic, key in (("orders", KEY.decode()), ("payments", "other")):
+        waiting = ReportedKey(topic, 0, 0, key, 1, 1, f"ValueError: {key}", 1, False, "ValueError", 1, None)
+        report = encode_key_report(KeyReport(1, None, [waiting]))
+        await engine.activity.store("billing", "outages", {f"{topic}-member keys": report})
+    async with Admin(connection) as admin:
+        await admin.erase_key("orders", KEY)
+    assert list(await engine.activity.read("billing", "outages")) == ["payments-member keys"]
 
 
 @pytest.mark.parametrize("scheme", ["redis", "kafka"])
