@@ -16,13 +16,16 @@ from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.retention import Readers
     from redbroker.admin.reports.work import WorkKind, WorkRow
     from redbroker.engine.metadata.topic import Topic
 
 UNLIMITED = -1
 """Kafka's value of retention.ms and retention.bytes for no limit."""
 PLAIN_KINDS = ("records", "failures")
-"""A limit that takes nothing from such work now is the normal case, and needs no warning."""
+"""A limit that takes nothing from such work soon is the normal case, and needs no warning."""
+SOON_MS = 15 * 60_000
+"""What a new limit deletes within this time counts as lost, too: a mistake would not be noticed before."""
 
 
 class _Limits(NamedTuple):
@@ -74,10 +77,12 @@ async def describe_config_change(
     *,
     broker_configs_after: Mapping[str, str] | None = None,
     all_readers: bool = True,
+    readers: Readers | None = None,
 ) -> list[str]:
     """Return sentences about the unhandled records that are deleted if `topic` gets the configs of `after`.
 
     Pass `broker_configs_after` if the change is one of the cluster's defaults. `all_readers` is as for `load_work`.
+    With the `readers` of the topic, other groups are not read.
     A `KafkaError` is not raised, but described as a possible loss.
     """
     if broker_configs_after is None and _Limits.of(topic, {}) == _Limits.of(after, {}):
@@ -90,7 +95,7 @@ async def describe_config_change(
         new = _Limits.of(after, broker_configs if broker_configs_after is None else broker_configs_after)
         if old == new:
             return []
-        change = _ConfigChange(cluster, topic, old, new, all_readers=all_readers)
+        change = _ConfigChange(cluster, topic, old, new, all_readers=all_readers, readers=readers)
         return await change.describe()
     except KafkaError as error:
         return [Loss(f"It is unknown which unhandled records this deletes: {error.message}", topic=topic.name)]
@@ -99,18 +104,22 @@ async def describe_config_change(
 class _ConfigChange:
     """Compares the old limits of a topic with the new ones."""
 
-    def __init__(self, cluster: Cluster, topic: Topic, old: _Limits, new: _Limits, *, all_readers: bool) -> None:
+    def __init__(
+        self, cluster: Cluster, topic: Topic, old: _Limits, new: _Limits, *, all_readers: bool, readers: Readers | None
+    ) -> None:
         self._cluster = cluster
         self._topic = topic
         self._old = old
         self._new = new
         self._all_readers = all_readers
+        self._groups = None if readers is None else readers.groups
+        self._may_have_letters = all_readers and (readers is None or readers.has_dead_letters)
 
     async def describe(self) -> list[str]:
         """Return the sentences for each limit that becomes stricter."""
         old = self._old
         new = self._new
-        all_work = await load_work(self._cluster, self._topic, all_readers=self._all_readers)
+        all_work = await load_work(self._cluster, self._topic, all_readers=self._all_readers, groups=self._groups)
         sentences = []
         if all_work and new.age_ms != UNLIMITED and (new.age_ms, new.is_age_set) != (old.age_ms, old.is_age_set):
             sentences += await self._describe_age(all_work)
@@ -120,35 +129,30 @@ class _ConfigChange:
             sentences += await self._describe_dropped_bucket(all_work)
         if new.compacts and not old.compacts:
             sentences += self._describe_compaction(all_work)
-        if self._all_readers and old.keeps_owed("records") and not new.keeps_owed("records"):
+        if self._may_have_letters and old.keeps_owed("records") and not new.keeps_owed("records"):
             sentences += await self._describe_overdue_letters()
         return sentences
 
     async def _describe_age(self, all_work: Work) -> list[str]:
         age_ms = self._new.age_ms
-        limit = Position("time", max(0, time.time_ns() // 1_000_000 - age_ms))
-        ends = await resolve_position(self._cluster, self._topic, limit, range(self._topic.partitions))
-        expired_work = await self._load_work_before(ends.items())
+        expiring_work = await self._load_work_older_than(age_ms - SOON_MS)
+        expired_work = await self._load_work_older_than(age_ms) if expiring_work else {}
         is_shorter = _is_lower(age_ms, self._old.age_ms)
         sentences = []
         for (kind, owner), work in all_work.items():
             frees_owed = not self._new.keeps_owed(kind) and (is_shorter or self._old.keeps_owed(kind))
             if not (is_shorter or frees_owed):
                 continue
-            expired = expired_work.get((kind, owner))
-            owed_count = expired.get("owed", 0) if expired else 0
-            lost_count = 0
-            if is_shorter:
-                lost_count += _count_open(expired) - owed_count
-            if frees_owed:
-                lost_count += owed_count
+            now_count = _count_lost(expired_work.get((kind, owner)), owed=frees_owed, others=is_shorter)
+            soon_count = _count_lost(expiring_work.get((kind, owner)), owed=frees_owed, others=is_shorter)
+            loses = now_count > 0 or soon_count > 0
             stays_safe = not frees_owed and work.get("owed")
-            if lost_count or not (kind in PLAIN_KINDS or stays_safe):
-                effect = (
-                    f"retention.ms={age_ms} deletes {lost_count:,} of them now, and later each one that waits for"
-                    f" {format_duration_ms(age_ms)}."
-                )
-                sentences.append(_describe(self._topic, owner, work, effect, loses=lost_count > 0))
+            if loses or not (kind in PLAIN_KINDS or stays_safe):
+                effect = f"retention.ms={age_ms} deletes {now_count:,} of them now"
+                if soon_count > now_count:
+                    effect += f", {soon_count - now_count:,} more within {format_duration_ms(SOON_MS)}"
+                effect += f", and later each one that waits for {format_duration_ms(age_ms)}."
+                sentences.append(_describe(self._topic, owner, work, effect, loses=loses))
         return sentences
 
     async def _describe_size(self, all_work: Work) -> list[str]:
@@ -202,10 +206,16 @@ class _ConfigChange:
             sentences.append(Loss(sentence, topic=row["topic"], owner=group))
         return sentences
 
+    async def _load_work_older_than(self, age_ms: int) -> Work:
+        """Count the work that is older than an age, which can be negative."""
+        limit = Position("time", max(0, time.time_ns() // 1_000_000 - age_ms))
+        ends = await resolve_position(self._cluster, self._topic, limit, range(self._topic.partitions))
+        return await self._load_work_before(ends.items())
+
     async def _load_work_before(self, ends: Iterable[tuple[int, int]]) -> Work:
         """Count the work before an offset of each partition."""
         ranges = {partition: (0, end) for partition, end in ends}
-        return await load_work(self._cluster, self._topic, ranges, all_readers=self._all_readers)
+        return await load_work(self._cluster, self._topic, ranges, all_readers=self._all_readers, groups=self._groups)
 
 
 def _is_lower(limit: int, old_limit: int) -> bool:
@@ -215,6 +225,14 @@ def _is_lower(limit: int, old_limit: int) -> bool:
 def _count_open(work: WorkRow | None) -> int:
     """Return the unhandled records of a row. A worker gives no number for a hidden owner, so that counts as one."""
     return 0 if work is None else work.get("open", 1)
+
+
+def _count_lost(work: WorkRow | None, *, owed: bool, others: bool) -> int:
+    """Return the sum of the chosen ones among the unhandled records of a row: the owed ones, and the others."""
+    if work is not None and "open" not in work:  # nothing shows whether a hidden owner is owed its records
+        return 1
+    owed_count = work.get("owed", 0) if work else 0
+    return (owed_count if owed else 0) + (_count_open(work) - owed_count if others else 0)
 
 
 def _describe(topic: Topic, owner: str | None, work: WorkRow, effect: str, *, loses: bool) -> str:

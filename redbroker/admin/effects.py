@@ -5,6 +5,7 @@
 
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
+from urllib.parse import quote
 
 from redbroker.admin.group_positions import load_read_starts
 from redbroker.admin.groups import load_offsets
@@ -107,17 +108,25 @@ async def describe_effects(
 
 
 async def load_work(
-    cluster: Cluster, topic: Topic, ranges: Mapping[int, tuple[int, int]] | None = None, *, all_readers: bool = False
+    cluster: Cluster,
+    topic: Topic,
+    ranges: Mapping[int, tuple[int, int]] | None = None,
+    *,
+    all_readers: bool = False,
+    groups: Collection[str] | None = None,
 ) -> Work:
     """Count what each queue, group or stream application still has to do in a topic, and what it has done.
 
-    With `all_readers`, each other group with unhandled records or open dead letters counts, too. That reads all groups.
+    With `all_readers`, each other group with unhandled records or open dead letters counts, too. That reads all groups,
+    unless `groups` has those of the topic.
     `ranges` has the start and end offset of each partition whose records are counted. None means the whole topic.
     """
     if ranges is None:
         ranges = dict.fromkeys(range(topic.partitions), (0, BEYOND_LOG_END))
     partition_ranges = [(partition, start, end) for partition, (start, end) in ranges.items()]
     options = {"all_readers": "true"} if all_readers else {}
+    if groups is not None:
+        options["groups"] = " ".join(map(quote, groups))
     work: Work = {}
     for row in await cluster.load_report(catalog.TOPIC_WORK, topic.name, partition_ranges, **options):
         owner = row["owner"]

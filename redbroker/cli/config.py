@@ -192,15 +192,23 @@ def _confirm_broker_configs(
     """Warn of what new defaults do to the existing topics, and return whether to go on. Raises for a wrong config."""
     from redbroker.admin.config_effects import describe_config_change
     from redbroker.admin.over_redis import OverRedis
+    from redbroker.admin.reports.retention import load_all_readers
 
     async def load_warnings(engine: Engine) -> list[str]:
         configs = await _change_broker_configs(engine, raw_changes, unset, dry_run=True)
         cluster = OverRedis(engine, ADMIN_EXTENSIONS)
         defaults = resolve_topic_defaults(configs, build_static_configs(engine.settings))
+        try:
+            all_readers = await load_all_readers(engine)
+        except KafkaError:  # each topic that changes then says what is unknown
+            all_readers = None
         warnings = []
-        for _, topic in sorted(engine.topics.all().items()):
+        for name, topic in sorted(engine.topics.all().items()):
             after = replace(topic, defaults=defaults)
-            warnings += await describe_config_change(cluster, topic, after, broker_configs_after=configs)
+            readers = None if all_readers is None else all_readers[name]
+            warnings += await describe_config_change(
+                cluster, topic, after, broker_configs_after=configs, readers=readers
+            )
         return warnings
 
     warnings = run_with_engine(settings, load_warnings) if raw_changes or unset else []

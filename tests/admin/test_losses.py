@@ -6,13 +6,17 @@ import re
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer, RedBroker
 from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.retention import load_overdue_letters
 from redbroker.admin.topic_plans import plan_config_change
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
+from redbroker.engine.groups.lag import Lags
 from redbroker.engine.groups.offsets import Commit
 from tests.support.command import Result, command
 from tests.support.servers import Server
@@ -117,6 +121,46 @@ def test_the_announced_records_are_those_that_consumers_miss(valkey: Server, lin
         assert missed == announced
 
 
+@pytest.mark.parametrize(("limit", "asks"), [("30", True), ("604800", True), ("1h", False)])
+def test_a_limit_asks_if_it_deletes_a_fresh_backlog_soon(valkey: Server, limit: str, asks: bool) -> None:
+    async def prepare(connection: Connection) -> None:
+        async with Admin(connection) as admin:
+            await admin.create_topic("orders", 1)
+        ahead_ms = int(time.time() * 1000) + 120_000  # so they are not over any limit yet, however slow the test is
+        async with Producer(connection) as producer:
+            for _ in range(100):
+                await producer.send("orders", b"x", timestamp_ms=ahead_ms)
+        await connection.engine.offsets.commit("audit 2", [Commit("orders", 0, 0)])
+
+    run(valkey, prepare)
+    for line in (f"cluster config --set log.retention.ms={limit}", f"topic config orders --set retention.ms={limit}"):
+        result = command(*line.split(), "--storage", valkey.url)
+        assert ("add --yes" in result.err) == (result.code != 0) == asks
+        assert ("deletes 0 of them now, 100 more within" in result.err) == asks
+
+
+def test_a_limit_for_the_cluster_reads_a_group_only_for_its_topics(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def prepare(connection: Connection) -> None:
+        for index in range(10):
+            await send_aged(connection, f"topic-{index}", [2], headers={})
+            await connection.engine.offsets.commit(f"group{index}", [Commit(f"topic-{index}", 0, 0)])
+
+    read_names: list[str] = []
+    read = Lags.read
+
+    async def note_names(lags: Lags, names: list[str], **options: Any) -> object:
+        read_names.extend(names)
+        return await read(lags, names, **options)
+
+    run(valkey, prepare)
+    monkeypatch.setattr(Lags, "read", note_names)
+    result = command("cluster", "config", "--set", "log.retention.ms=1d", "--storage", valkey.url)
+    assert len(parse_announced(result)) == 10
+    assert read_names.count("group0") <= 4
+
+
 def test_a_longer_limit_for_the_cluster_deletes_what_the_default_has_kept(valkey: Server) -> None:
     run(valkey, fill)
     storage = ["--storage", valkey.url]
@@ -167,6 +211,9 @@ def test_open_dead_letters_count_also_for_a_limit_on_their_source(valkey: Server
     assert announce("topic config orders.dlq --set retention.ms=60d --dry-run") == {}
     assert announce("topic config orders.dlq --unset retention.ms --dry-run") == {}
     assert count_left() == 4
+    stranger = ReportRequest("orders", (), allows=lambda permission, name: name == "orders")
+    hidden_rows = run(valkey, lambda connection: load_overdue_letters(connection.engine, stranger))
+    assert hidden_rows == [{"topic": "", "group": None, "open": 0}]
     assert announce("topic config orders --set retention.ms=90d --yes") == {"billing": 2}
     assert count_left() == 2
 

@@ -76,7 +76,8 @@ TOPIC_THINNED: Report[list[tuple[int, int, int]]] = Report("topic.thinned")
 TOPIC_UNHANDLED: Report[list[UnhandledRow]] = Report("topic.unhandled")
 """The groups of handlers and the stream applications that are behind in the topic."""
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
-"""With the option `all_readers`, it also has ordinary groups, and the dead letters of handlers."""
+"""With the option `all_readers`, it also has ordinary groups, and the dead letters of handlers. The option `groups`
+limits the former to these: names that are quoted as in a URL, with spaces between them."""
 ALL_TOPICS_DELAYED_EVENTS: Report[DelayedMatches] = Report("topics.delayed_events")
 """The delayed events that contain one of the option `needles`."""
 ALL_QUEUES_DELAYED: Report[DelayedMatches] = Report("queues.delayed")

@@ -1,16 +1,18 @@
 """Reports about what a new retention would delete. `admin/config_effects.py` turns them into sentences."""
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypedDict
 
+from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.dead_letters import count_open_letters, load_open_dead_letters
 from redbroker.admin.reports.topics import require_topic
 from redbroker.base.errors import UsageError, value_or_raise
 from redbroker.engine.janitor.open_letters import has_default_letter_retention
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import ReportRequest
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
@@ -20,24 +22,51 @@ class OverdueLettersRow(TypedDict):
 
     topic: str
     group: str | None
-    """None if the reader may not see it."""
+    """None if the reader may not see it, or may not read the topic. Then `topic` is empty, and `open` is 0."""
     open: int
+
+
+@dataclass
+class Readers:
+    """The groups that read a topic or have dead letters in it, and whether any of its records are dead letters now."""
+
+    groups: set[str] = field(default_factory=set)
+    has_dead_letters: bool = False
+
+
+async def load_all_readers(engine: Engine) -> defaultdict[str, Readers]:
+    """Return the readers by topic, so that a change of all topics reads each group only once. Raises KafkaError."""
+    readers = defaultdict[str, Readers](Readers)
+    names = [group.name for group in await engine.groups.list()]
+    for name, group_lag in zip(names, map(value_or_raise, await engine.lags.read(names)), strict=True):
+        for partition in group_lag.partitions:
+            readers[partition.topic].groups.add(name)
+    for row in await load_open_dead_letters(engine, ReportRequest()):
+        if row["group"]:
+            readers[row["topic"]].groups.add(row["group"])
+        for source in row.get("sources", {}):
+            readers[source].has_dead_letters = True
+    return readers
 
 
 async def load_overdue_letters(engine: Engine, request: ReportRequest) -> list[OverdueLettersRow]:
     """Return the dead letters that would expire if a user limited the age of the topic in which they have failed."""
-    all_letters = await load_open_dead_letters(engine, request)
+    all_letters = await load_open_dead_letters(engine, ReportRequest())  # hidden ones are lost, too
     names = {row["topic"] for row in all_letters if request.name in row.get("sources", {})}
     rows: list[OverdueLettersRow] = []
     for topic in filter(None, map(engine.topics.get, sorted(names))):
         if not topic.deleting or topic.retention_ms < 0 or not has_default_letter_retention(engine.topics, topic):
             continue
         failures = await count_open_letters(engine, topic, await _find_expired_ranges(engine, topic))
-        counts = Counter[str | None]()
+        counts = Counter[str]()
         for failure, count in failures.items():
             if failure and failure.source == request.name:
-                counts[failure.group if request.sees_group(failure.group) else None] += count
-        rows += [{"topic": topic.name, "group": group, "open": count} for group, count in counts.items()]
+                counts[failure.group] += count
+        for group, count in counts.items():
+            if request.sees_group(group) and request.allows(Permission.READ_TOPIC, topic.name):
+                rows.append({"topic": topic.name, "group": group, "open": count})
+            else:
+                rows.append({"topic": "", "group": None, "open": 0})
     return rows
 
 

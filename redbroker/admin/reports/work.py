@@ -4,6 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
+from urllib.parse import unquote
 
 from redbroker.admin.reports.dead_letters import count_open_letters
 from redbroker.admin.reports.last_services import find_last_services
@@ -81,7 +82,7 @@ async def load_work(engine: Engine, extensions: ReportExtensions, request: Repor
     for kind, owner in owners:
         rows.append(await _load_row(engine, extensions, kind, owner, topic, ranges))
     if "all_readers" in request.options:
-        rows = await _add_all_readers(engine, topic, ranges, rows)
+        rows = await _add_all_readers(engine, topic, ranges, rows, await _list_groups(engine, request, rows))
     return [
         row if not row["owner"] or request.sees_group(row["owner"]) else {"kind": row["kind"], "owner": None}
         for row in rows
@@ -97,11 +98,18 @@ async def _limit_to_logs(engine: Engine, topic: Topic, ranges: Sequence[Partitio
     return stored_ranges
 
 
+async def _list_groups(engine: Engine, request: ReportRequest, own_rows: Sequence[WorkRow]) -> list[str]:
+    """Return all groups, or only those in the option `groups` and the owners of these rows."""
+    if "groups" not in request.options:
+        return sorted(group.name for group in await engine.groups.list())
+    owners = {row["owner"] for row in own_rows if row["owner"]}
+    return sorted(owners.union(map(unquote, request.options["groups"].split())))
+
+
 async def _add_all_readers(
-    engine: Engine, topic: Topic, ranges: Sequence[PartitionRange], own_rows: Sequence[WorkRow]
+    engine: Engine, topic: Topic, ranges: Sequence[PartitionRange], own_rows: Sequence[WorkRow], names: Sequence[str]
 ) -> list[WorkRow]:
     """Return the rows and those of all other groups with unhandled records, each with `owed` and `service`."""
-    names = sorted(group.name for group in await engine.groups.list())
     group_lags = dict(zip(names, map(value_or_raise, await engine.lags.read(names)), strict=True))
     rows = list(own_rows)
     counted_groups = {row["owner"] for row in own_rows if row["kind"] != "letters"}
