@@ -178,6 +178,7 @@ COUNT_COLUMNS = frozenset(
     {
         "partitions",
         "records",
+        "records_left",
         "lag",
         "in_retries",
         "withheld",

@@ -191,7 +191,9 @@ def recover(
     if output is Format.JSON:
         print_json(report)
         return
-    print_rows(report["topics"], output, if_empty="no topics")
+    headings = {"records": "offsets", "lost": "lost_offsets"}  # not each offset has a record
+    rows = [{headings.get(name, name): value for name, value in row.items()} for row in report["topics"]]
+    print_rows(rows, output, if_empty="no topics")
     print("\n".join(describe_recovery(report, dry_run=dry_run)))
 
 

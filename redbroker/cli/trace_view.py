@@ -167,10 +167,10 @@ def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
         yield "the values of records were not searched; to look into them, too, add: --values"
     topics = format_count(progress.topic_count, "topic")
     if progress.is_finished:
-        yield f"searched {format_count(progress.searched_count, 'record')} in {topics}, back to the oldest"
+        yield f"searched {format_count(progress.searched_count, 'offset')} in {topics}, back to the oldest"
     else:
-        records = format_count(progress.searched_count + progress.unread_count, "record")
-        sentence = f"searched only {progress.searched_count:,} of {records} in {topics}"
+        offsets = format_count(progress.searched_count + progress.unread_count, "offset")
+        sentence = f"searched only {progress.searched_count:,} of {offsets} in {topics}"
         if progress.searched_back_to_ms is not None:
             sentence += f", all back to {format_time(progress.searched_back_to_ms)}"
         if progress.has_searched_key_partitions:

@@ -224,11 +224,13 @@ def test_lost_records_are_a_risk_until_they_are_forgotten() -> None:
         assert result.code == 0
         assert command("doctor", "--fail-on-losses", "--storage", server.url).code == 3
         text = " ".join(result.out.split())
-        assert re.search(r"Redis has lost at least 2 records of 1 partition, noticed at 20[\d-]+ [\d:]+ UTC", text)
+        assert re.search(
+            r"Redis has lost records: at least 2 offsets of 1 partition, noticed at 20[\d-]+ [\d:]+ UTC", text
+        )
         assert "Problems, the worst first" in result.lines
         assert text.count("at least 2") == 1
         assert result.lines[-1] == "1 problem that needs a person"
-        assert "orders:0 has lost 2 from offset 1 on" in text
+        assert "orders:0 has lost 2 offsets from 1 on" in text
         [loss] = command("doctor", "--format", "json", "--storage", server.url).json["losses"]
         assert loss | {"time_ms": 0} == {"topic": "orders", "partition": 0, "offset": 1, "records": 2, "time_ms": 0}
         assert command("doctor", "--forget-losses", "--fail-on-losses", "--storage", server.url).code == 0

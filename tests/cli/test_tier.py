@@ -116,7 +116,7 @@ def test_a_lost_redis_is_restored_after_a_question(storage: Server, tmp_path: Pa
     assert storage.command("DBSIZE") == 0
     restored = command("tier", "recover", bucket, "--yes")
     assert restored.code == 0
-    assert restored.lines[0].split() == ["topic", "partitions", "records", "lost", "kept"]
+    assert restored.lines[0].split() == ["topic", "partitions", "offsets", "lost", "offsets", "kept"]
     assert restored.lines[2].split()[0] == "orders"
     assert "2 topics, 0 groups" in restored.out
     assert "you lose the newer records" in command("tier", "claim").err

@@ -174,7 +174,7 @@ def test_a_trace_that_runs_out_of_time_says_so_and_can_go_on(tmp_path: Path) -> 
     _, options = lines[-1].split("to go on, add: ")
     lines = command("trace", "7", *options.split()).lines
     assert lines.index("  oldest") < lines.index("  newest")
-    assert lines[-1] == "searched 32 records in 1 topic, back to the oldest"
+    assert lines[-1] == "searched 32 offsets in 1 topic, back to the oldest"
     assert "another trace" in failure(2, "trace", "8", *options.split())
 
 

@@ -78,7 +78,7 @@ def test_a_link_cannot_say_what_has_happened(site: Site) -> None:
         "/groups?result=The+bank": "The bank is deleted",
         "/group?name=billing&result=77": "77 partitions moved",
         "/topics/orders/change?result=77": "77 messages deleted",
-        "/topics/orders?q=fraud&read=77&at=0": "Read 77 of 77 messages",
+        "/topics/orders?q=fraud&read=77&at=0": "Read 77 of 77 offsets",
     }.items():
         for headers in ({}, {"Referer": "http://evil.example/"}, {"Sec-Fetch-Site": "none", "Referer": site.url}):
             response = site.get(path, headers=headers)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.units import format_count
 from redbroker.engine.health.losses import SHOWN_DAYS, Loss
 
 if TYPE_CHECKING:
@@ -38,9 +39,9 @@ async def find_losses(engine: Engine, survey: LogSurvey | None = None) -> list[L
 
 
 def list_lost_partitions(losses: Sequence[Loss]) -> str:
-    """Name the first `NAMED_MAX` losses: `orders:0 has lost 20 from offset 5 on; …`."""
+    """Name the first `NAMED_MAX` losses: `orders:0 has lost 20 offsets from 5 on; …`."""
     parts = [
-        f"{loss.topic}:{loss.partition} has lost {loss.records:,} from offset {loss.offset} on"
+        f"{loss.topic}:{loss.partition} has lost {format_count(loss.records, 'offset')} from {loss.offset} on"
         for loss in losses[:NAMED_MAX]
     ]
     if len(losses) > NAMED_MAX:

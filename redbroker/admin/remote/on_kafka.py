@@ -12,6 +12,7 @@ from redbroker.admin.topics import load_all_bounds
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import check_group_id
+from redbroker.base.units import AtMost
 from redbroker.client.remote.brokers import GROUP_KEY_TYPE, parse_error, raise_if_error
 from redbroker.client.remote.remedies import repeat
 from redbroker.engine.groups.group_positions import GroupPositions
@@ -111,7 +112,7 @@ class OnKafka(ThroughEngine):
             for partition, bounds in enumerate(await load_all_bounds(self, topic)):
                 committed = offsets.get((topic_name, partition))
                 end = bounds.high_watermark
-                lag = max(0, end - max(bounds.log_start_offset, committed or 0))
+                lag = AtMost(max(0, end - max(bounds.log_start_offset, committed or 0)))
                 total_lag += lag
                 rows.append(
                     {"topic": topic_name, "partition": partition, "committed": committed, "end": end, "lag": lag}

@@ -21,7 +21,7 @@ FORGOTTEN = "forgotten"
 
 
 class Loss(NamedTuple):
-    """A log was truncated to `offset`, and has lost at least so many `records`.
+    """A log was truncated to `offset`, and has lost at least so many offsets (`records`).
 
     `time_ms` is when the partition was first used after the restart or failover.
     """

@@ -209,7 +209,7 @@ class LossWatch:
                 logging.DEBUG if is_own_loss and not is_gap else logging.WARNING,
                 "%s: Redis has lost at least %s, from offset %d on. `redbroker doctor` shows all known losses.",
                 partition.name,
-                format_count(loss.records, "record"),
+                format_count(loss.records, "offset"),
                 loss.offset,
             )
         return True

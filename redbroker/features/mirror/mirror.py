@@ -22,7 +22,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.base.units import format_count
+from redbroker.base.units import AtMost, format_count
 from redbroker.engine.metadata.topic import FINISHED
 from redbroker.features.mirror.config_copy import LAST_COPIED_CONFIG, ConfigCopy
 from redbroker.features.mirror.group_copy import GroupCopy
@@ -286,7 +286,7 @@ class Mirror:
             topics_phrase = format_count(len(self.topics), "topic")
             log.info("All records and offsets of %s are copied. New ones follow.", topics_phrase)
         elif was_behind:
-            records_phrase = format_count(self._count_uncopied_offsets(), "record")
+            records_phrase = format_count(AtMost(self._count_uncopied_offsets()), "record")
             self._log.add("left", logging.INFO, "%s left to copy.", records_phrase)
         self._has_caught_up = has_caught_up
 
@@ -347,7 +347,9 @@ class Mirror:
         for name, partition_count in partition_counts.items():
             partitions = [TopicPartition(name, partition) for partition in range(partition_count)]
             phrases = [
-                f"{late_counts[partition]} of {partition}" for partition in partitions if late_counts.get(partition)
+                f"{format_count(late_counts[partition] or 0, 'offset')} of {partition}"
+                for partition in partitions
+                if late_counts.get(partition)
             ]
             if not phrases:
                 continue

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Literal, TypedDict
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import AtMost
 from redbroker.engine.groups.offsets import MIRRORED, Commit, encode_partition_field
 from redbroker.features.mirror.heartbeats import MirrorSigns
 from redbroker.features.mirror.left import count_records_left, list_partitions
@@ -82,7 +83,7 @@ def _build_topic_row(
     else:
         state = "stopped"
     counts = [count for partition, count in uncopied.items() if partition.topic == topic.name]
-    records_left = None if None in counts else sum(count or 0 for count in counts)
+    records_left = None if None in counts else AtMost(sum(count or 0 for count in counts))
     return {"topic": topic.name, "state": state, "partitions": topic.partitions, "records_left": records_left}
 
 

@@ -64,7 +64,7 @@ MEMBER_CHANGES = ("static", "static_gone", "sessions", "gone", "watch", "unwatch
 
 @dataclass
 class RestoredTopic:
-    """The result for one topic. `lost` counts the records after those in the bucket, up to the last snapshot."""
+    """The result for one topic. Its counts are of offsets; `lost` of those after the bucket's, up to the snapshot."""
 
     topic: str
     partitions: int

@@ -136,7 +136,7 @@ def test_a_field_and_an_end_in_local_time_stay_in_the_url_and_on_later_pages(sit
         tab.get_by_role("button", name="Show").click()
         tab.wait_for_url("**/orders?by=field&field=order&from=start&until=2026-01-15T08%3A01%3A10.000Z")
         tab.get_by_role("link", name="Continue the search").click()
-        tab.get_by_text("Read 70 of 70 messages, 70 found").wait_for()
+        tab.get_by_text("Read 70 of 70 offsets, 70 found").wait_for()
         tab.wait_for_load_state()
         assert orders(tab.locator("#rows").inner_text()) == list(range(50, 70))
         assert tab.get_by_label("Until").input_value() == "2026-01-15T09:01:10"
@@ -207,7 +207,7 @@ def test_a_person_finds_a_message_among_many_opens_it_and_copies_it(
     tab.goto("/topics/orders")
     tab.get_by_label("Search").fill('"order": 123}')
     tab.get_by_role("button", name="Show").click()
-    tab.get_by_text(f"Read {count:,} of {count:,} messages, 1 found").wait_for()
+    tab.get_by_text(f"Read {count:,} of {count:,} offsets, 1 found").wait_for()
     tab.get_by_role("link", name="0:41", exact=True).click()
     tab.wait_for_url("**/messages/0/41")  # and for its scripts: the button is there before them
     tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
@@ -234,7 +234,7 @@ def test_a_search_can_be_stopped_and_continued(site: Site, tab: Any, monkeypatch
         tab.wait_for_timeout(700)
         assert tab.locator("#state").inner_text() == stopped
     tab.get_by_role("link", name="Continue").click()
-    tab.get_by_text("Read 6,000 of 6,000 messages, 1 found").wait_for()
+    tab.get_by_text("Read 6,000 of 6,000 offsets, 1 found").wait_for()
     assert orders(tab.locator("#rows").inner_text()) == [5]
 
 

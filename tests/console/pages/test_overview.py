@@ -118,7 +118,7 @@ def test_lost_messages_are_reported_until_someone_ends_the_report(site: Site) ->
     wait_until(lambda: "The checks still run" not in site.text("/"))
     browser = TextBrowser(site, "/")
     assert "Records of topics mails and orders were lost" in browser.text
-    assert "has lost at least 22 records of 2 partitions" in browser.text
+    assert "has lost records: at least 22 offsets of 2 partitions" in browser.text
     assert "mails 0 1 20" in browser.text
     assert browser.text.count("were lost") == 1  # the checks do not repeat it
     browser.submit("End the report")
@@ -128,7 +128,7 @@ def test_lost_messages_are_reported_until_someone_ends_the_report(site: Site) ->
 def test_a_user_sees_the_losses_of_own_topics_and_cannot_end_their_report(guarded: Site) -> None:
     lose_messages(guarded)
     guarded.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
-    wait_until(lambda: "at least 2 records of 1 partition" in as_alice(guarded, "GET", "/").text)
+    wait_until(lambda: "at least 2 offsets of 1 partition" in as_alice(guarded, "GET", "/").text)
     assert "mails" not in as_alice(guarded, "GET", "/").text
     assert as_alice(guarded, "POST", "/losses/forget", {"until_ms": "9" * 15}).status_code == 403
 

@@ -114,7 +114,7 @@ def test_the_time_line_says_what_each_group_did_and_leads_to_the_repair(site: Si
     assert payment.startswith("payments 0:0 found in header order paid mails waiting")
     assert "shipping dead after 3 failed attempts Repair… LookupError: no carrier" in payment
     assert "Failed in shipping 2 messages 1 done 1 waiting 1 dead" in browser.text
-    assert re.search(r"Searched 5 messages in \d+ topics, back to the oldest one.", browser.text)
+    assert re.search(r"Searched 5 offsets in \d+ topics, back to the oldest one.", browser.text)
     assert "+ 250 ms" in browser.text
     assert Page(browser.response.text).links["payments 0:0"] == "/topics/payments/messages/0/0"
     browser.follow("Repair…")
@@ -189,7 +189,7 @@ def test_a_trace_that_may_read_no_topic_does_not_say_nothing_found(guarded: Site
 def test_a_search_goes_on_without_scripts_and_a_shared_link_begins_again(site: Site) -> None:
     site.run(fill_many_topics)
     browser = TextBrowser(site, "/trace?value=7")
-    assert "4 messages so far Searched 4 of 14 messages in 14 topics" in browser.text
+    assert "4 messages so far Searched 4 of 14 offsets in 14 topics" in browser.text
     browser.follow("Search further")
     assert len(list_lines(browser.response.text)) == 8
     shared = site.get(browser.response.url.raw_path.decode())

@@ -171,7 +171,7 @@ async def test_a_log_without_its_last_records_is_reported_unless_they_were_delet
         await start_epoch(require_redis(connection.engine).storage, FIRST)
         await append(connection, topic, b"new")
         assert count_by_offset(await read_losses(connection)) == expected
-    assert ("Redis has lost at least 2 records" in caplog.text) == bool(expected)
+    assert ("Redis has lost at least 2 offsets" in caplog.text) == bool(expected)
 
 
 async def test_a_failover_without_the_table_of_epochs_hides_no_record(valkey: Server) -> None:

@@ -560,14 +560,16 @@ async def test_groups_of_a_finished_topic_can_stay_in_kafka(
         await until(lambda: here.offsets.fetch("billing"))
         await put(there, orders, count=3)
         await until(
-            lambda: "Topic orders is finished, but Kafka has newer records: the last 3 of orders:0" in caplog.text
+            lambda: (
+                "Topic orders is finished, but Kafka has newer records: the last 3 offsets of orders:0" in caplog.text
+            )
         )
 
     await there.topics.delete("orders")
     await put(there, await there.topics.create("orders", 2), 1, count=5)  # with another id, so other offsets
     await there.offsets.commit("billing", [Commit("orders", 0, 1)])
     async with following(here, running_kafka):
-        await until(lambda: "the last 5 of orders:1" in caplog.text)
+        await until(lambda: "the last 5 offsets of orders:1" in caplog.text)
         await until_called(Mirror, "refresh")
     assert await offsets_of(here, "billing") == [7]
     assert "delete" not in caplog.text

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 LOST_WRITES = re.compile(r"(\S+:\d+) has lost records that this process has sent.* the offsets (\d+) to (\d+)")
 LOST_READS = re.compile(r"(\S+:\d+): a restart or failover truncated the log to offset (\d+), but .* offset (\d+) were")
-LOST_RECORDS = re.compile(r"(\S+:\d+): Redis has lost at least ([\d,]+) records?, from offset (\d+) on")
+LOST_RECORDS = re.compile(r"(\S+:\d+): Redis has lost at least ([\d,]+) (?:record|offset)s?, from offset (\d+) on")
 LOST_COMMIT = re.compile(r"(\S+:\d+): .+ has lost the commit of offset (\d+) in group .+\. Its records may be handled")
 LOST_DELAYED_JOBS = re.compile(r"(\S+):\d+: Redis has restarted or failed over\. .* delayed jobs that this process")
 REMOVED = re.compile(r"Group '(\S+)': member \S+ was removed and lost its partitions")

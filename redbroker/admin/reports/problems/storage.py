@@ -220,7 +220,7 @@ def describe_losses(losses: Sequence[Loss]) -> Problem:
         "cluster",
         "",
         sentence=f"Records of {join_names('topic', topics)} were lost",
-        effect=f"In a restart or failover, Redis has lost {summarize_losses(losses)}."
+        effect=f"In a restart or failover, Redis has lost records: {summarize_losses(losses)}."
         " They were the last ones written before Redis failed.",
         remedy="An outbox sends its events again by itself."
         " Send the others again if you still have their data, unless a stream has done that."
@@ -232,14 +232,14 @@ def describe_losses(losses: Sequence[Loss]) -> Problem:
     )
 
 
-def summarize_losses(losses: Sequence[Loss], noun: str = "record") -> str:
-    """Say how many were lost, and when that was noticed: `at least 20 records of 2 partitions, noticed at … UTC`."""
-    records = format_count(sum(loss.records for loss in losses), noun)
+def summarize_losses(losses: Sequence[Loss]) -> str:
+    """Say how many were lost, and when that was noticed: `at least 20 offsets of 2 partitions, noticed at … UTC`."""
+    offsets = format_count(sum(loss.records for loss in losses), "offset")
     partitions = format_count(len({(loss.topic, loss.partition) for loss in losses}), "partition")
     first_time = _format_time(min(loss.time_ms for loss in losses))
     last_time = _format_time(max(loss.time_ms for loss in losses))
     when = f"at {last_time}" if first_time == last_time else f"between {first_time} and {last_time}"
-    return f"at least {records} of {partitions}, noticed {when} UTC"
+    return f"at least {offsets} of {partitions}, noticed {when} UTC"
 
 
 def _format_time(time_ms: int) -> str:
