@@ -22,6 +22,8 @@ TICKS_MAX = 4
 """The search ends after as many slow checks, one after another."""
 CHARS_MIN = 10_000
 """Characters per check. Normal expressions are thousands of times as fast."""
+PLAIN_WORDS = re.compile(r"[0-9A-Za-z_ -]+")
+"""No escape of JSON can hide such an expression, and decoding them takes far longer than the search."""
 
 
 class Grep:
@@ -37,6 +39,7 @@ class Grep:
             self._search = re.compile(expression).search
         except re.error as error:
             raise UsageError(f"--grep takes a regular expression, not {expression!r}: {error}") from None
+        self._decodes = not PLAIN_WORDS.fullmatch(expression)
         self._is_searching = False
         self._searched_chars = 0
         self._slow_ticks = 0
@@ -52,7 +55,7 @@ class Grep:
         for part in (record.value, record.key, *(value for _, value in record.headers)):
             if part is not None:
                 data = bytes(part)
-                if self._is_in(data) or (BACKSLASH in data and self._is_in(unescape_json(data))):
+                if self._is_in(data) or (self._decodes and BACKSLASH in data and self._is_in(unescape_json(data))):
                     return True
         return False
 

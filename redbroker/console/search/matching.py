@@ -12,7 +12,7 @@ from typing import Any, Literal, get_args
 
 import re2
 
-from redbroker.admin.trace.words import BACKSLASH, NEVER_ESCAPED, locate_in_escaped, spell_escapes, unescape_json
+from redbroker.admin.trace.words import BACKSLASH, locate_in_escaped, unescape_json
 from redbroker.base.errors import UsageError
 from redbroker.wire.record_set import Record, to_varint
 
@@ -31,10 +31,19 @@ BYTES_PER_S_MIN = 2_000_000
 """Normal expressions are a hundred times as fast."""
 TOO_SLOW = "This regular expression is too slow; fix: use * or + in place of large numbers of repetitions, as in {900}."
 
-ASSERTION = re.compile(r"(\\[^bBAzQ]|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\])|\^|\$|\\[bBAz]", re.DOTALL)
-"""Finds `^`, `$`, `\\b` and similar; the group has what only looks like them."""
-ANY_ESCAPE = r'\\["\\/bfnrtu]'
-"""Finds the start of each escape of JSON."""
+TOKEN = re.compile(
+    r"""
+      (?P<assertion> [$^] | \\[bBAz] )
+    | (?P<syntax> \(\?[^:)>]*[:)>] | \{\d+,?\d*\} | [()|*+?] )
+    | (?P<never_escaped> [\w\ -] | \\[dw.\ -] | \[ (?: [a-z]-[a-z] | [A-Z]-[A-Z] | \d-\d | [\w.\ ] )++ -?\] )
+    | \[\^?\]? (?: \\. | \[:\^?\w+:\] | [^\]\\] )* \]
+    | \\[pPx]\{[^}]*\} | \\[pP]. | \\x.. | \\[0-7]{1,3} | \\?.
+    """,
+    re.ASCII | re.DOTALL | re.VERBOSE,
+)
+"""Finds each part of a valid expression. Those without a group match one character, which JSON may have escaped."""
+ANY_ESCAPE = r'(?:\\u\w{4}){1,2}|\\["\\/bfnrt]'
+"""Finds one escaped character of JSON."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +91,7 @@ def build_pattern(search_term: str, kind: str = "text", *, ignore_case: bool = T
         return Pattern(_compile_finder(re2.escape(stored_key), ignore_case=False), lambda record: record.key == key)
     expression = search_term if kind == "regex" else re2.escape(search_term)
     find = _compile_finder(expression, ignore_case)
-    find_candidate = _compile_filter(search_term, kind, ignore_case)
+    find_candidate = _compile_filter(expression, ignore_case)
 
     def is_in(data: bytes | None) -> bool:
         if not data:
@@ -102,22 +111,23 @@ def build_pattern(search_term: str, kind: str = "text", *, ignore_case: bool = T
     return Pattern(find_candidate, matches, locate)
 
 
-def _compile_filter(search_term: str, kind: str, ignore_case: bool) -> Callable[[bytes, int], int]:
-    """Return `Pattern.find` for a text or regular expression. It also stops at each escape that may hide a match."""
-    if kind == "text":
-        characters = NEVER_ESCAPED.sub("", search_term)
-        if ignore_case:
-            characters += characters.lower() + characters.upper()
-        escapes = {escape for character in characters for escape in spell_escapes(character)}
-        spellings = [re2.escape(search_term), *(f"(?i:{re2.escape(escape)})" for escape in sorted(escapes))]
-        return _compile_finder("|".join(spellings), ignore_case)
-    # In the raw bytes of a whole batch, assertions such as `^` or `\b` do not match at the borders of a key or value,
-    # so they are removed. That adds only false hits, which `Pattern.matches` rejects.
-    if r"\Q" in search_term:  # after \Q, `^` is a literal character that must not be removed, so filter nothing
+def _compile_filter(expression: str, ignore_case: bool) -> Callable[[bytes, int], int]:
+    """Return `Pattern.find` for a valid expression: a wider one, whose false hits `Pattern.matches` rejects."""
+    if r"\Q" in expression:  # `TOKEN` does not know that all characters after it are literal
         return EVERYTHING.find
-    # Group 1 is an escape or a character class, which stays. An assertion becomes an empty group.
-    without_assertions = ASSERTION.sub(lambda match: match[1] or "(?:)", search_term)
-    return _compile_finder(f"(?:{without_assertions})|{ANY_ESCAPE}", ignore_case)
+    try:
+        return _compile_finder(TOKEN.sub(_widen_token, expression), ignore_case)
+    except UsageError:  # it has become too large
+        return EVERYTHING.find
+
+
+def _widen_token(token: re.Match[str]) -> str:
+    """Return what stands for a part of an expression in the raw bytes of a whole batch."""
+    if token["assertion"]:  # `^` or `\b` would not match at the borders of a key or value
+        return "(?:)"
+    if token["syntax"] or token["never_escaped"]:
+        return token[0]
+    return f"(?:{token[0]}|{ANY_ESCAPE})"
 
 
 def _compile_finder(expression: str | bytes, ignore_case: bool) -> Callable[[bytes, int], int]:

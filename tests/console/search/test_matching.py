@@ -109,3 +109,27 @@ def test_the_longest_text_may_have_only_characters_that_can_be_escaped() -> None
     pattern = build_pattern(text)
     assert pattern.matches(record)
     assert pattern.find(bytes(join_records([record], 0)[0]), 0) >= 0
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"), [("Zürich", "text"), (r"order-\d+", "regex"), ("foo.*bar", "regex"), (r"[A-Z]{3}\W\d", "regex")]
+)
+def test_an_escape_alone_does_not_make_a_search_decode_a_record(text: str, kind: str) -> None:
+    value = json.dumps({"name": "Jörg Müller", "inner": json.dumps({"city": "Köln"})}).encode()
+    assert build_pattern(text, kind).find(value, 0) == -1
+
+
+def test_no_expression_misses_a_match_behind_escapes() -> None:
+    atoms = r"""a b ö Ö 😀 " / \\ \n . \. \W \S \s \w \pL \p{Latin} \PN \xf6 \x{1F600} \042 { ] [ab] [^a] [A-z] [!-/]
+        [[:punct:]] [\]"] (a|") (?:ö|b) (?P<name>.) (?i:Ö) ^ $ \b""".split()  # noqa: SIM905
+    draw = random.Random(1)
+    match_count = 0
+    for _ in range(1_000):
+        parts = [atom + draw.choice(["", "", "", "+", "?", "{2}"]) for atom in draw.sample(atoms, 3)]
+        pattern = build_pattern("".join(parts), "regex", ignore_case=draw.random() < 0.5)
+        for _ in range(10):
+            value = json.dumps("".join(draw.choices('abö😀"/\\\n.{]', k=8))).replace("/", r"\/").encode()
+            if pattern.matches(Record(0, 1000, None, value, [])):
+                match_count += 1
+                assert pattern.find(b"x" + value + b"x", 0) >= 0, (parts, value)
+    assert match_count > 500
