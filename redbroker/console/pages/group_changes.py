@@ -239,10 +239,9 @@ async def delete_group(request: Request) -> Response:
     name = request.query_params.get("name", "")
     form = await read_form(request)
     try:
-        if "losses" in form:
-            plan = await plan_group_deletion(get_cluster(request), [name], with_retry_topics=False)
-            if has_losses(plan.warnings, confirmed=form["losses"]):
-                return await show_delete(request, is_outdated=True)
+        plan = await plan_group_deletion(get_cluster(request), [name], with_retry_topics=False)
+        if has_losses(plan.warnings, confirmed=form.get("losses", "")):
+            return await show_delete(request, is_outdated=True)
         if "retry_topics" in request.query_params:
             shown_count = request.query_params.get("waiting", "")
             lost_max = int(shown_count) if re.fullmatch(r"[0-9]{1,19}", shown_count) else 0

@@ -168,11 +168,10 @@ async def delete_topic(request: Request) -> Response:
         return await render_change_forms(request, failed="topic", error=error)
     require_same_topic(topic, form)
     cluster = get_cluster(request)
-    if "losses" in form:
-        plan = await plan_topic_deletion(cluster, [topic])
-        if has_losses(plan.warnings, confirmed=form["losses"]):
-            error = UsageError("Nothing was deleted, because more would be lost than this page has shown. Look again.")
-            return await render_change_forms(request, failed="topic", error=error)
+    plan = await plan_topic_deletion(cluster, [topic])
+    if has_losses(plan.warnings, confirmed=form.get("losses", "")):
+        error = UsageError("Nothing was deleted, because more would be lost than this page has shown. Look again.")
+        return await render_change_forms(request, failed="topic", error=error)
     await topics.delete_topic(cluster, topic.name)
     return RedirectResponse(f"/topics?result={topic.name}", 303)
 

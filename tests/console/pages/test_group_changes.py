@@ -6,6 +6,7 @@ import re
 from datetime import UTC, datetime
 from typing import Any
 
+import httpx
 import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer
@@ -167,8 +168,22 @@ def test_a_group_is_deleted_after_a_page_that_shows_what_is_lost(site: Site) -> 
     shown = site.text("/group/delete?name=billing")
     assert "loses its position in 2 partitions of orders." in shown
     assert "Group billing has not handled 20 records of orders." in shown
-    assert site.post("/group/delete?name=billing").headers["location"] == "/groups?result=billing"
+    TextBrowser(site, "/group/delete?name=billing").submit("Delete the group")
     assert site.get("/group?name=billing").status_code == 404
+    assert site.post("/group/delete?name=billing").headers["location"] == "/groups?result=billing"  # a second click
+
+
+def test_a_request_that_confirms_no_loss_deletes_only_what_nobody_needs(site: Site) -> None:
+    def delete_both() -> list[httpx.Response]:
+        topic_id = re.findall(r'name="id" value="([^"]+)"', site.get("/topics/orders/change").text)[-1]
+        return [site.post("/group/delete?name=billing"), site.post("/topics/orders/delete", name="orders", id=topic_id)]
+
+    for response in delete_both():
+        assert "Nothing was deleted, because more would be lost" in response.text
+    commits = [Commit("orders", 0, 20), Commit("orders", 1, 20)]
+    site.run(lambda connection: connection.engine.offsets.commit("billing", commits))
+    locations = [response.headers["location"] for response in delete_both()]
+    assert locations == ["/groups?result=billing", "/topics?result=orders"]
 
 
 def test_a_group_with_a_lag_in_a_partition_without_a_commit_has_not_read_everything(site: Site, tab: Any) -> None:
