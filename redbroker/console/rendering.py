@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 UNBROKEN_NAME_LENGTH = 20
 """Names up to this length fit into a column of a table, also on a phone."""
+QUOTE = r"""(?<![\w\\])(?:'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+")"""
+QUOTE_OR_CODE = re.compile(rf"{QUOTE}|(?<![\w`])`(?P<code>(?:{QUOTE}|[^`])++)`")
 HERE = Path(__file__).parent
 TEMPLATES = Environment(
     loader=FileSystemLoader(HERE / "templates"),
@@ -74,10 +76,14 @@ def mark_field_breaks(value: str) -> Markup:
 
 
 def mark_code(text: str) -> Markup:
-    """Escape a text, and show what it has between backticks as code."""
-    parts = re.split(r"`([^`]+)`", text)
-    parts[1::2] = [Markup("<code>{}</code>").format(code) for code in parts[1::2]]
-    return Markup().join(parts)
+    """Escape a text, and show what it has between backticks as code. Those in a word or in quotes are users' text."""
+    parts = []
+    position = 0
+    for match in QUOTE_OR_CODE.finditer(text):
+        if match["code"]:
+            parts += [text[position : match.start()], Markup("<code>{}</code>").format(match["code"])]
+            position = match.end()
+    return Markup().join([*parts, text[position:]])
 
 
 TEMPLATES.globals["CLUSTER_NAME"] = CLUSTER_NAME

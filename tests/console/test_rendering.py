@@ -1,5 +1,7 @@
 """The filters of templates."""
 
+import html
+
 import pytest
 
 from redbroker.console.rendering import TEMPLATES
@@ -34,3 +36,22 @@ def test_a_reader_that_is_two_percent_slower_never_looks_level() -> None:
     for step in range(350):
         per_s = 0.6 * 1.05**step
         assert template.render(per_s=per_s) != template.render(per_s=per_s * 0.98)
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("Run `a <b>`, or (`c`).", "Run [a <b>], or ([c])."),
+        ("The group's `lag` and the users' `acl`s", "The group's [lag] and the users' [acl]s"),
+        (
+            f"There is no topic {'a `b` c'!r}; `topic list` shows all.",
+            "There is no topic 'a `b` c'; [topic list] shows all.",
+        ),
+        (f"{"it's `x"!r} is no time: use `@1h`.", '"it\'s `x" is no time: use [@1h].'),
+        ("Group a`b runs; fix: `group delete 'a`b'`.", "Group a`b runs; fix: [group delete 'a`b']."),
+    ],
+)
+def test_commands_show_as_code_and_the_backticks_of_users_stay(text: str, shown: str) -> None:
+    markup = TEMPLATES.from_string("{{ text | with_code }}").render(text=text)
+    assert "<b>" not in markup
+    assert html.unescape(markup.replace("<code>", "[").replace("</code>", "]")) == shown
