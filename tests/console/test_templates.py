@@ -88,7 +88,9 @@ async def fill_queue(connection: Connection) -> None:
     engine = connection.engine
     share = engine.shares.of(engine.topics.all()["mails"], 0, "mails")
     limits = ShareLimits(lock_ms=600_000)
-    await engine.groups.share_heartbeat("mails", ShareHeartbeat("m", 0, topics=("mails",), client_id=name))
+    # The member is a service on the map for as long as its session lasts, which must outlast a visit to all pages.
+    joining = ShareHeartbeat("m", 0, topics=("mails",), client_id=name, session_timeout_ms=600_000)
+    await engine.groups.share_heartbeat("mails", joining)
     await share.acquire("m", limits, end=4, max_records=4, begin=0)
     await share.acknowledge("m", limits, [Acknowledgement("release", 0, 1, 600_000)])
     first, third = (build_record_key(*share.topic_partition, offset) for offset in (0, 2))
