@@ -74,14 +74,14 @@ class ProblemReport(NamedTuple):
         return select_for_group(self.problems, group)
 
 
-async def load_problem_report(request: Request, *, is_patient: bool = False) -> ProblemReport:
+async def load_problem_report(request: Request, *, is_patient: bool = False, service: str = "") -> ProblemReport:
     """Return the report from the facts that all pages share. What Redis does not return in time is a problem in it.
 
-    With `is_patient`, wait longer for a Redis that is only slow.
+    With `is_patient`, wait longer for a Redis that is only slow. The map has `service` even if it has stopped long ago.
     """
     console = get_console(request)
     storage_load = load_storage_state(console.engine, ADMIN_EXTENSIONS, through_worker=console.access.through_worker)
-    return await _load_problem_report(request, storage_load, is_patient=is_patient)
+    return await _load_problem_report(request, storage_load, is_patient=is_patient, service=service)
 
 
 async def load_work_problem_report(request: Request) -> ProblemReport:
@@ -96,7 +96,7 @@ async def load_work_problem_report(request: Request) -> ProblemReport:
 
 
 async def _load_problem_report(
-    request: Request, storage_load: Awaitable[StorageState], *, is_patient: bool
+    request: Request, storage_load: Awaitable[StorageState], *, is_patient: bool, service: str = ""
 ) -> ProblemReport:
     console = get_console(request)
     engine = console.engine
@@ -115,7 +115,9 @@ async def _load_problem_report(
     facts = facts or NO_FACTS
     if dismissals is not None:
         facts = facts._replace(dismissals=dismissals)
-    service_map = build_service_map(facts, dead_letters, report_request, storage)
+    service_map = build_service_map(
+        facts, dead_letters, report_request, storage, is_wanted=lambda name: name == service
+    )
     return ProblemReport(service_map, storage, has_services, dead_letters or ())
 
 

@@ -8,7 +8,7 @@ problems/          finds what is wrong
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal
 
 from redbroker.admin.reports.dead_letters import load_open_dead_letters
@@ -57,10 +57,13 @@ def build_service_map(
     dead_letters: Sequence[DeadLetterRow] | None,
     request: ReportRequest,
     storage: StorageState | None = None,
+    *,
+    is_wanted: Callable[[str], bool] = lambda service: False,
 ) -> ServiceMap:
     """Return the map with the topics and groups that the reader may describe, their services, and all problems.
 
-    `dead_letters` is None if they could not be read.
+    `dead_letters` is None if they could not be read. A service that `is_wanted` is included even if it has stopped
+    long ago, and has left no work.
     """
     # If processes cannot report that they run, all services would seem to have stopped.
     if storage is not None and storage.stops_reports:
@@ -85,26 +88,16 @@ def build_service_map(
     storage_problems = [] if storage is None else find_storage_problems(storage, request)
     problems = list_problems(storage_problems, facts, service_map, dead_letters)
     mark_map(service_map, problems)
-    return {**_drop_past_services(facts, service_map), "problems": problems}
+    return {**_drop_past_services(facts, service_map, is_wanted), "problems": problems}
 
 
-def list_readers(facts: ServiceFacts, request: ReportRequest) -> dict[str, set[str]]:
-    """Return the groups that the reader may see, by the service that reads with them, or has done so last."""
-    facts = facts.select(request.sees_topic, request.sees_group)
-    groups = defaultdict[str, set[str]](set)
-    for link in find_links(facts, find_owner_topics(facts, []), []):
-        if link["group"]:
-            groups[link["service"]].add(link["group"])
-    return groups
-
-
-def _drop_past_services(facts: ServiceFacts, service_map: ServiceMap) -> ServiceMap:
+def _drop_past_services(facts: ServiceFacts, service_map: ServiceMap, is_wanted: Callable[[str], bool]) -> ServiceMap:
     """Return the map with only the services that run, have stopped a short time ago, or have work or a problem."""
     names = {seen.report.service for seen in facts.processes}
     names |= {link["service"] for link in service_map["links"] if link["lag"]}
     for service in service_map["services"]:
         has_events = any(outbox["waiting"] or outbox["outage_s"] for outbox in service["outboxes"])
-        if service["state"] == "running" or service["problem"] or has_events:
+        if service["state"] == "running" or service["problem"] or has_events or is_wanted(service["name"]):
             names.add(service["name"])
     return {
         **service_map,

@@ -14,8 +14,9 @@ from urllib.parse import urlencode
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.reports.services import build_service_map, list_readers
+from redbroker.admin.reports.services import build_service_map
 from redbroker.base.errors import KafkaError
+from redbroker.base.types import BROADCAST
 from redbroker.console.context import get_console, get_user
 from redbroker.console.pages.streams import load_visible_applications
 from redbroker.console.rendering import render_page
@@ -71,17 +72,14 @@ async def _find_services(request: Request, search_term: str) -> list[Link]:
     if facts is None:
         return []
     report_request = get_user(request).build_report_request()
-    service_map = build_service_map(facts, dead_letters=[], request=report_request)
+    service_map = build_service_map(facts, dead_letters=[], request=report_request, is_wanted=lambda service: True)
     services = [service["name"] for service in service_map["services"] if service["kind"] != "group"]
-    links = [
-        Link(f"/services?{urlencode({'service': name})}", "service", name)
-        for name in select_containing(search_term, services)
-    ]
-    # A service that has stopped long ago is no longer on the map, but its groups remain.
-    readers = list_readers(facts, report_request)
-    for service in select_containing(search_term, list(readers)):
-        for group in sorted(readers[service] - {service}):
-            links.append(Link(f"/group?{urlencode({'name': group})}", f"group of the service {service}", group))  # noqa: PERF401
+    links = []
+    for name in select_containing(search_term, services):
+        links.append(Link(f"/services?{urlencode({'service': name})}", "service", name))
+        groups = {link["group"] for link in service_map["links"] if link["service"] == name and link["group"]}
+        for group in sorted(groups - {name, BROADCAST}):
+            links.append(Link(f"/group?{urlencode({'name': group})}", f"group of the service {name}", group))  # noqa: PERF401
     return links
 
 

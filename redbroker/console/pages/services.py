@@ -38,10 +38,11 @@ async def show_services(request: Request) -> Response:
 
     `topics` limits the table of links to the topics of one box or arrow. Their names are separated by commas.
     """
-    problem_report = await load_problem_report(request, is_patient=True)
+    chosen_service = request.query_params.get("service", "")
+    problem_report = await load_problem_report(request, is_patient=True, service=chosen_service)
     report = problem_report.service_map
     services = {service["name"]: service for service in report["services"]}
-    focus = request.query_params.get("service", "") if problem_report.has_services else ""
+    focus = chosen_service if problem_report.has_services else ""
     if focus and focus not in services:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"There is no service {focus!r}.")
     picture: Picture | None

@@ -70,6 +70,7 @@ def test_a_killed_worker_is_missing_in_a_later_console_until_it_is_forgotten(sit
         assert "workers 2 of 3" in text
         assert "w:2 missing last seen 30 d 0 h ago" in text
         assert "Forget" not in text
+        assert "You cannot forget a worker here. This console is read-only; fix:" in text
         assert later.post("/workers/forget", address="w:2").status_code == 400
     browser = TextBrowser(site, "/")
     browser.submit("Forget")
@@ -121,6 +122,9 @@ def test_lost_messages_are_reported_until_someone_ends_the_report(site: Site) ->
     assert "has lost records: at least 22 offsets of 2 partitions" in browser.text
     assert "mails 0 1 20" in browser.text
     assert browser.text.count("were lost") == 1  # the checks do not repeat it
+    assert "You cannot" not in browser.text
+    with running_console(site.storage, may_change=False) as read_only:
+        wait_until(lambda: "You cannot end this report here. This console is read-only; fix:" in read_only.text("/"))
     browser.submit("End the report")
     assert "were lost" not in browser.text
 

@@ -120,6 +120,7 @@ def test_a_dismissal_needs_alter_on_the_cluster_and_a_visible_problem(guarded: S
     with running_console(guarded.storage, may_change=False) as read_only:
         wait_until(lambda: "redbroker doctor --dismiss stopped:billing" in read_only.text("/"))
         assert "Dismiss" not in read_only.text("/")
+        assert read_only.text("/").count("You cannot dismiss or restore problems here. This console is read-only") == 1
         assert read_only.get(path).status_code == 405
         assert read_only.post(path, **form).status_code == 400
     assert as_alice(guarded, "POST", path, form).status_code == 403

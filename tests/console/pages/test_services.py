@@ -78,7 +78,7 @@ def show(monkeypatch: pytest.MonkeyPatch) -> Show:
     """Return a function that sets the report of the page."""
 
     def set_report(report: ServiceMap) -> None:
-        async def load_problem_report(_: object, *, is_patient: bool) -> ProblemReport:
+        async def load_problem_report(_: object, *, is_patient: bool, service: str) -> ProblemReport:
             return ProblemReport(report, StorageState())
 
         monkeypatch.setattr(services, "load_problem_report", load_problem_report)

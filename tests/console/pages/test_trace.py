@@ -11,6 +11,7 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 
 from redbroker import Connection, Producer, RedBroker, Retry
+from redbroker.admin.reports import service_facts
 from redbroker.admin.trace.lines import DONE_MEANING, Line, Outcome, RecordPosition, State
 from redbroker.admin.trace.search import Budget
 from redbroker.console.pages import trace
@@ -405,6 +406,16 @@ def test_the_trace_of_a_waiting_key_stays_current_and_ends_the_wait(
         tab.locator(".what b", has_text=end_state).wait_for()
 
 
+def test_no_page_denies_that_a_key_waits_for_a_retry(site: Site) -> None:
+    with running_shop(site, {"wrong"}):
+        wait_until(lambda: "Its key waits for it" in site.text("/trace?value=7"))
+        text = site.text("/dead-letters")
+        assert "No topic has dead letters." in text
+        assert "No message waits in a retry topic. Keys that wait for a failed message are on the page of their" in text
+    wait_until(lambda: "Rename the group" in site.text("/group/rename?name=billing&to=invoices"))
+    assert "No record waits in a retry topic." in site.text("/group/rename?name=billing&to=invoices")
+
+
 def test_the_trace_shows_the_corrected_value_that_a_group_has_handled(site: Site, tab: Any) -> None:
     with running_shop(site, {"wrong"}, retry=Retry(attempts=1), dlq="orders.dlq") as handled:
         wait_until(lambda: "billing dead" in site.text("/trace?value=7"))
@@ -440,10 +451,15 @@ def test_the_search_field_keeps_the_spaces_of_a_key(site: Site) -> None:
     assert TextBrowser(site, "/find?q=notes+").path == "/topics/notes"
 
 
-def test_the_search_field_finds_a_stopped_service(site: Site) -> None:
+@pytest.mark.parametrize("is_on_map", [True, False])
+def test_the_search_field_finds_a_stopped_service(site: Site, monkeypatch: pytest.MonkeyPatch, is_on_map: bool) -> None:
     with running_shop(site, set()) as handled:
         wait_until(lambda: handled and "shop" in site.text("/services"))
+    if not is_on_map:
+        monkeypatch.setattr(service_facts, "RECENT_MS", 0)
+        wait_until(lambda: "shop" not in site.text("/services"))
     wait_until(lambda: "stopped" in site.text("/services?service=shop"))
+    assert site.get("/services?service=shap").status_code == 404
     browser = TextBrowser(site, "/find?q=shop")
     assert "billing group of the service shop" in browser.text
     browser.follow("shop")
@@ -453,7 +469,7 @@ def test_the_search_field_finds_a_stopped_service(site: Site) -> None:
 PAGES_WITH_BUTTONS = (
     "/trace?value=7", "/topics", "/topics/payments", "/topics/payments/messages/0/0", "/topics/payments/configs",
     "/topics/payments/partitions", "/group?name=shipping", "/dead-letters/payments.dlq",
-    "/dead-letters/payments.dlq/0/0", "/access", "/access/acls", "/access/quotas",
+    "/dead-letters/payments.dlq/0/0", "/access", "/access/acls", "/access/quotas", "/access/user?name=*",
 )  # fmt: skip
 
 
