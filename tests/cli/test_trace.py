@@ -170,7 +170,7 @@ def test_a_trace_that_runs_out_of_time_says_so_and_can_go_on(tmp_path: Path) -> 
     assert "  newest" in lines
     assert "  oldest" not in lines
     assert lines[-2].startswith("searched only ")
-    assert " of 32 records in 1 topic, all back to " in lines[-2]
+    assert " of 32 offsets in 1 topic, all back to " in lines[-2]
     _, options = lines[-1].split("to go on, add: ")
     lines = command("trace", "7", *options.split()).lines
     assert lines.index("  oldest") < lines.index("  newest")
