@@ -4,6 +4,7 @@ Python's `re` may need centuries for an expression such as `(a+)+$`. RE2 does no
 `\\w`, `\\b` and `$`, and has no `(?!…)`. `re` handles signals, so a timer can interrupt it.
 """
 
+import atexit
 import re
 import signal
 from typing import TYPE_CHECKING
@@ -46,6 +47,8 @@ class Grep:
         # After each `TICK_S` of processor time, a timer checks that no search is stuck in backtracking.
         signal.signal(signal.SIGVTALRM, self._check_speed)
         signal.setitimer(signal.ITIMER_VIRTUAL, TICK_S, TICK_S)
+        # Python removes the handler while it exits, and a tick would then kill the process.
+        atexit.register(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
 
     def __call__(self, record: Record) -> bool:
         """Return True if the regular expression matches the value, the key or a header value of the record.

@@ -211,8 +211,8 @@ def test_open_dead_letters_count_also_for_a_limit_on_their_source(valkey: Server
     assert announce("topic config orders.dlq --set retention.ms=60d --dry-run") == {}
     assert announce("topic config orders.dlq --unset retention.ms --dry-run") == {}
     assert count_left() == 4
-    stranger = ReportRequest("orders", (), allows=lambda permission, name: name == "orders")
-    hidden_rows = run(valkey, lambda connection: load_overdue_letters(connection.engine, stranger))
+    limited_request = ReportRequest("orders", (), allows=lambda permission, name: name == "orders")
+    hidden_rows = run(valkey, lambda connection: load_overdue_letters(connection.engine, limited_request))
     assert hidden_rows == [{"topic": "", "group": None, "open": 0}]
     assert announce("topic config orders --set retention.ms=90d --yes") == {"billing": 2}
     assert count_left() == 2

@@ -2,6 +2,8 @@
 
 import asyncio
 import shlex
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -270,3 +272,8 @@ def test_grep_finds_a_text_behind_the_escapes_of_json(tmp_path: Path) -> None:
     produce(tmp_path, "cities", "".join(f"k:{value}\n" for value in values))
     for expression, found in (("ö", values[:2]), ("😀/", values[3:]), (r"K\\u00f6", [values[0], values[2]])):
         assert command("consume", "cities", "--grep", expression).lines == found
+
+
+def test_the_timer_of_grep_does_not_kill_a_process_that_exits() -> None:
+    program = "from redbroker.cli import grep; grep.TICK_S = 0.001; grep.Grep('a')"
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

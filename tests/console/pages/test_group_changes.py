@@ -173,7 +173,7 @@ def test_a_group_is_deleted_after_a_page_that_shows_what_is_lost(site: Site) -> 
     assert site.post("/group/delete?name=billing").headers["location"] == "/groups?result=billing"  # a second click
 
 
-def test_a_request_that_confirms_no_loss_deletes_only_what_nobody_needs(site: Site) -> None:
+def test_a_request_that_confirms_no_loss_deletes_only_what_is_handled(site: Site) -> None:
     def delete_both() -> list[httpx.Response]:
         topic_id = re.findall(r'name="id" value="([^"]+)"', site.get("/topics/orders/change").text)[-1]
         return [site.post("/group/delete?name=billing"), site.post("/topics/orders/delete", name="orders", id=topic_id)]
