@@ -141,7 +141,7 @@ OPERATIONS = [
     ),
     Operation(
         "group seek billing --to start",
-        r"orders +0 +3 +0 +-(\d+)",
+        r"orders +0 +3 +0 +(\d+)",
         "/group/seek?name=billing&to=start",
         r"(\d+) messages will be read again",
         number=3,
