@@ -241,7 +241,8 @@ async def _count_unprocessed(
         if not bounds.log_start_offset <= offset <= bounds.log_end_offset:  # the records, or the topic, were deleted
             offset = bounds.log_start_offset
         ranges.append((topic, partition, offset, bounds.high_watermark))
-    return dict(enumerate(await engine.status.count_or_bound_records(ranges)))
+    counts = await engine.status.count_or_bound_records(ranges)
+    return {partition: count for (_, partition), count in zip(partitions, counts, strict=True)}
 
 
 def _sum_dropped(dropped: DroppedCounts, reason: str) -> int:
