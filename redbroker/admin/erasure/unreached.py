@@ -37,7 +37,8 @@ async def describe_unreached(
             f"The state, internal topics and results of stream applications: {names}. `redbroker streams reset` builds"
             " the state anew."
         )
-    if written_topics := _list_written_topics(topic.name, services):
+    searched_topics = {place.topic.name for place in places}
+    if written_topics := _list_written_topics(topic.name, services) - searched_topics:
         names = _join_visible(written_topics, caller.sees_topic)
         sentences.append(f"The topics to which the readers of {topic.name} send: {names}. Erase the key there, too.")
     sentences.append(_describe_unsearched(places, caller.sees_topic))
