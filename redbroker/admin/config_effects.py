@@ -148,7 +148,7 @@ class _ConfigChange:
             loses = now_count > 0 or soon_count > 0
             stays_safe = not frees_owed and work.get("owed")
             if loses or not (kind in PLAIN_KINDS or stays_safe):
-                effect = f"retention.ms={age_ms} deletes {now_count:,} of them now"
+                effect = f"retention.ms={age_ms} deletes {now_count:,} of them at the next check"
                 if soon_count > now_count:
                     effect += f", {soon_count - now_count:,} more within {format_duration_ms(SOON_MS)}"
                 effect += f", and later each one that waits for {format_duration_ms(age_ms)}."
@@ -165,8 +165,8 @@ class _ConfigChange:
             if lost_count or kind not in PLAIN_KINDS:
                 about = "about " if self._topic.tiered else ""
                 effect = (
-                    f"retention.bytes={nbytes} deletes {about}{lost_count:,} of them now, and later the oldest ones"
-                    " whenever a partition is larger."
+                    f"retention.bytes={nbytes} deletes {about}{lost_count:,} of them at the next check, and later the"
+                    " oldest ones whenever a partition is larger."
                 )
                 sentences.append(_describe(self._topic, owner, work, effect, loses=lost_count > 0))
         return sentences

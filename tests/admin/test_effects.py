@@ -211,7 +211,7 @@ def test_the_announced_numbers_come_true(site: Site, way: str, caplog: pytest.Lo
         jobs = ran[name]
         lost = OPEN - {*ran[name]}
         assert len(jobs) == len({*jobs}) and lost | {*jobs} & DONE, name
-        assert number(r"(?:loses|skips|deletes) (\d+) (?:unfinished job|of them now)", text) == len(lost), text
+        assert number(r"(?:loses|skips|deletes) (\d+) (?:unfinished job|of them)", text) == len(lost), text
         assert number(r"(?:runs|topic:) (\d+) finished job", text) == len({*jobs} & DONE), text
         assert number(r"up to (\d+) cancelled", text) >= jobs.count("cancelled"), text
         assert number(r"loses (\d+) schedule", text) == (name not in scheduled), text
@@ -244,10 +244,10 @@ def test_retries_dead_letters_and_streams_are_counted(site: Site) -> None:
         "group seek billing --to end -t orders.billing.retry-1": "Group billing skips 3 unfinished retry records of",
         "group delete billing": "uses the name billing again, it repeats 2 finished or moved retry records of",
         "topic delete lines": "The stream application words loses 2 unread records of lines.",
-        "topic config mails.high --unset retention.ms": "retention.ms=604800000 deletes 0 of them now",
+        "topic config mails.high --unset retention.ms": "retention.ms=604800000 deletes 0 of them at the next check",
         "topic config mails.high --set retention.bytes=1": "1 unfinished job of mails.high. retention.bytes=1 deletes",
         "topic config mails.high --set cleanup.policy=compact": "Compaction deletes each one whose key comes again",
-        "cluster config --set log.retention.ms=1": "2 unread records of lines. retention.ms=1 deletes 2 of them now",
+        "cluster config --set log.retention.ms=1": "2 unread records of lines. retention.ms=1 deletes 2 of them at",
         "topic config mails --set max.message.bytes=5000": "",
         "topic trim orders --before end": "",
     }.items():

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from redbroker.admin.group_plans import plan_seek
-from redbroker.admin.moments import format_time
+from redbroker.admin.moments import format_zoned_time
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
@@ -41,7 +41,9 @@ async def test_a_seek_warns_only_if_it_asks_for_deleted_records(valkey: Server) 
         [(_, oldest_ms, _)] = await engine.log.find_time([(topic, 0, 0)])  # type: ignore[misc]
         for position in (old_time, *ASK_FOR_DELETED):
             [warning] = await list_warnings(position)
-            assert f"deleted up to 10 records from before {format_time(oldest_ms)}. The group gets only" in warning
+            assert (
+                f"deleted up to 10 records from before {format_zoned_time(oldest_ms)}. The group gets only" in warning
+            )
             assert await list_warnings(position, "orders:1") == []
         for position in (recent_time, *ASK_FOR_STORED):
             assert await list_warnings(position) == []

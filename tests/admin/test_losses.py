@@ -136,7 +136,7 @@ def test_a_limit_asks_if_it_deletes_a_fresh_backlog_soon(valkey: Server, limit: 
     for line in (f"cluster config --set log.retention.ms={limit}", f"topic config orders --set retention.ms={limit}"):
         result = command(*line.split(), "--storage", valkey.url)
         assert ("add --yes" in result.err) == (result.code != 0) == asks
-        assert ("deletes 0 of them now, 100 more within" in result.err) == asks
+        assert ("deletes 0 of them at the next check, 100 more within" in result.err) == asks
 
 
 def test_a_limit_for_the_cluster_reads_a_group_only_for_its_topics(

@@ -19,7 +19,9 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.repeats import check_resend
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.cli.trace_view import _render_outcome
+from redbroker.features.schemas.admin.schema_values import SchemaValues
 from redbroker.features.streams.run.tasks import dead_letters
+from redbroker.settings.config import Settings
 from redbroker.wire.partitioner import choose_partition
 from tests.admin.trace.tracing import trace
 from tests.support.servers import Server
@@ -53,7 +55,9 @@ async def test_a_record_that_a_join_keeps_is_not_sent_without_a_warning(app: Red
         await asyncio.sleep(SETTLE_S)
         cluster = OverRedis(app.connection.engine, ADMIN_EXTENSIONS)
         lines = (await trace(cluster, "ann")).lines
-        rows = [row.plain for line in lines for row in _render_outcome(line, line.outcomes[0], group_chars=0)]
+        rows = [
+            row.plain for line in lines for row in _render_outcome(line, line.outcomes[0], 0, SchemaValues(Settings()))
+        ]
         assert sum("Results can come twice" in row for row in rows) == 1
 
         letters = cluster.get_topics()["dead"]
@@ -119,7 +123,7 @@ async def test_the_failed_parts_of_a_row_are_resent_alone(app: RedBroker) -> Non
         await app.send("in", "to be or", key="ann")
         await asyncio.sleep(SETTLE_S)
         [line] = (await trace(OverRedis(app.connection.engine, ADMIN_EXTENSIONS), "ann")).lines
-        shown = " ".join(row.plain for row in _render_outcome(line, line.outcomes[0], group_chars=0))
+        shown = " ".join(row.plain for row in _render_outcome(line, line.outcomes[0], 0, SchemaValues(Settings())))
         assert "only the part" in shown
         assert "all groups" not in shown
 

@@ -36,8 +36,8 @@ SETTING_PARSERS: Mapping[ConfigType, Callable[[str], int | bool | str]] = {
 """How the value of a group config becomes that of a setting. The other types stay strings."""
 
 UNIT_HINTS = {
-    "ms": f" of milliseconds. Commands and the SDK also accept {TIME_EXAMPLES}",
-    "bytes": f" of bytes. Commands and the SDK also accept {SIZE_EXAMPLES}",
+    "ms": f" of milliseconds. Commands, the console and the SDK also accept {TIME_EXAMPLES}",
+    "bytes": f" of bytes. Commands, the console and the SDK also accept {SIZE_EXAMPLES}",
 }
 """The end of the error for a string that is no number, by the last part of a config's name."""
 

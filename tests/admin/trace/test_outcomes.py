@@ -13,6 +13,8 @@ from redbroker.admin.trace.outcomes import MAYBE_HANDLED_AGAIN, NOT_COMMITTED, W
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.features.jobs.admin.queue_removal import empty_queue
+from redbroker.features.schemas.admin.schema_values import SchemaValues
+from redbroker.settings.config import Settings
 from tests.admin.trace.test_timeline import build_shop, list_states
 from tests.admin.trace.tracing import trace
 from tests.support.servers import Server
@@ -118,7 +120,9 @@ async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
     assert list_states(timeline) == [{"billing": "dead", "stock": "done"}, {"pager": state}]
     order_line, alert_line = timeline.lines
     assert order_line.outcomes[0].dead_letter == ("orders.dlq", 0, 0)
-    rows = [row.plain.strip() for row in _render_outcome(alert_line, alert_line.outcomes[0], group_chars=0)]
+    rows = [
+        row.plain.strip() for row in _render_outcome(alert_line, alert_line.outcomes[0], 0, SchemaValues(Settings()))
+    ]
     assert ("repair: redbroker group rerun pager alerts 0:0" in rows) == (state == "dead")
 
 

@@ -106,7 +106,8 @@ def test_a_person_watches_the_lag_fall_while_a_consumer_works(site: Site, tab: A
     tab.get_by_role("link", name="billing").click()
     lag = tab.locator(".fact", has_text="lag").locator("dd")
     assert lag.inner_text() == "12 messages"
-    assert tab.get_by_role("link", name="next message").get_attribute("href") == "/topics/orders/messages/0/8"
+    next_message = tab.get_by_role("link", name="next message")
+    assert next_message.get_attribute("href") == "/topics/orders/messages/0/8?to=next"
     tab.locator("figure.chart canvas").first.wait_for()
     site.run(read_five)
     tab.locator("dd", has_text="7 messages").wait_for()

@@ -259,10 +259,11 @@ def _describe_late_group(facts: ServiceFacts, group: str, links: Sequence[LinkRo
     key_count = sum(summary["count"] for summary in summaries)
     keys = format_count(key_count, "waiting key")
     if summaries:
-        remedy = "Fix its error before retention deletes them, or turn it into a dead letter."
+        remedy = "Fix its error, or turn it into a dead letter."
         remedy += advise_next_attempt(group, summaries) + _describe_refusals(facts, group)
         if failed_s >= KEY_WAIT_S:
-            failure = f"A message has failed for {format_duration(failed_s)}, and holds up the later ones of its key."
+            duration = format_duration(failed_s)  # a restart can reset it
+            failure = f"A message has failed for at least {duration}, and holds up the later ones of its key."
             return describe(
                 "waiting_keys",
                 sentence=f"{title} has {keys}",
