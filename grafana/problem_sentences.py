@@ -72,7 +72,7 @@ WORDINGS = {
     "behind": Wording("The {subject} {name} is behind", "Start more processes, or make its handlers faster."),
     "deleted_unread": Wording(
         "Records of the {subject} {name} were deleted before they were handled",
-        f"Send again what is needed, and raise the retention. See which: {DOCTOR}",
+        f"Raise the retention. Before you send any again, see what is lost: {DOCTOR}",
     ),
     "deleted_soon": Wording(
         "Records of the {subject} {name} will be deleted before they are handled",

@@ -27,6 +27,10 @@ OUTAGE_WARNING = (
 )
 
 
+class NotWaitingError(KafkaError):
+    """No key waits for the record, for example because it was given up already."""
+
+
 class GiveUpPlan(NamedTuple):
     """The member that has a record, and its dead-letter topic. `row` is None if more keys wait than are listed."""
 
@@ -71,7 +75,7 @@ async def load_key_snapshot(cluster: Cluster, group: str) -> GroupSnapshot:
 
 
 def find_owner_rows(snapshot: GroupSnapshot, topic: str, partition: int, offset: int) -> list[WaitingKeyRow]:
-    """Return the row of the key that waits for a record. Raises KafkaError if no key can wait for it.
+    """Return the row of the key that waits for a record. Raises NotWaitingError if no key can wait for it.
 
     A snapshot lists only a limited number of waiting keys. If this one may be among the others, return the listed keys
     of the member that has its partition: they show that member, and its dead-letter topic.
@@ -85,7 +89,8 @@ def find_owner_rows(snapshot: GroupSnapshot, topic: str, partition: int, offset:
         return owner_rows
     fix = f"choose one of `{format_command('group describe', group)}`" if snapshot["members"] else "start its service"
     position = format_position(topic, partition, offset)
-    raise KafkaError(ErrorCode.INVALID_REQUEST, f"Group {group} lists no key that waits for {position}. Fix: {fix}.")
+    message = f"Group {group} lists no key that waits for {position}. Fix: {fix}."
+    raise NotWaitingError(ErrorCode.INVALID_REQUEST, message)
 
 
 def build_takeover_error(group: str) -> KafkaError:

@@ -12,12 +12,15 @@ from anyio.from_thread import start_blocking_portal
 
 from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.admin.giving_up import ORDER_NOTE
+from redbroker.admin.reports.problem_rows import Problem
 from redbroker.admin.reports.problems import waiting_work
 from redbroker.app.handlers import key_reporter
 from redbroker.app.topics.creation import AppTopics
 from redbroker.client.remote.brokers import raise_if_error
 from redbroker.engine.audit.stored_audit import Part
+from redbroker.engine.janitor import retention
 from redbroker.security.acls import Operation, ResourceType
+from tests.admin.reports.problems.test_unread import load_problems
 from tests.admin.skipped_events import test_resending
 from tests.support.console import allow, as_alice, running_console
 from tests.support.servers import wait_until
@@ -316,6 +319,41 @@ def test_the_console_shows_and_gives_up_with_the_same_permissions(teams: Teams) 
         assert as_alice(site, "POST", path).status_code == 303
         wait_until(lambda: shop.handled == ["kim-2"] and "Waiting keys" not in load_page(), WAIT_S)
         assert as_alice(site, "POST", path).status_code == 400
+        assert "waits for that message" not in load_page()
+        for answered_path in (path, f"/group/keys?name={name}&action=try-now&record={name}:0:0"):
+            group_path = as_alice(site, "GET", answered_path).headers["location"]
+            assert "No key waits for that message now." in as_alice(site, "GET", group_path).text
+        assert as_alice(site, "GET", f"/group/give-up?name={name}&record=0:0").status_code == 400
+
+
+def test_deleted_records_that_a_service_holds_are_no_certain_loss(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "COMMIT_WAIT_S", 0)
+    shop = Shop(teams, "held")
+    name = shop.name
+    later_values = [f"kim-{number}" for number in range(2, 22)]
+    shop.send("kim-1", *later_values, "ann-1")
+
+    async def load_losses() -> list[Problem]:
+        async with Connection(teams.storage.url) as connection:
+            engine = connection.engine
+            partition = engine.log.partitions.get(engine.topics.all()[name], 0)
+            await engine.janitor.retention.run([partition])  # the worker's next round is too far away
+            problems = await load_problems(engine)
+        return [problem for problem in problems if problem["id"] == f"deleted_unread:{name}:{name}"]
+
+    with shop.run(), running_console(teams.storage.url) as site:
+        wait_until(lambda: shop.list_keys() == [("kim", 21)] and shop.trace("ann") == ["done"], WAIT_S)
+        shop.commands.out(f"topic config {name} --set retention.ms=60000 --yes")
+        wait_until(lambda: asyncio.run(load_losses()), WAIT_S)
+        assert "is deleted" in site.text(f"/topics/{name}/messages/0/0", 404)
+        shop.commands.out(f"group give-up {name} --all --yes")
+        wait_until(lambda: shop.handled == ["ann-1", *later_values], WAIT_S)
+    [problem] = asyncio.run(load_losses())
+    assert problem["sentence"] == f"Group {name} may have missed up to 21 messages of {name}"
+    assert problem["remedy"].startswith("Check which were handled before you send any again")
+    assert problem["severity"] == "critical"
 
 
 def test_nothing_is_reported_while_no_key_waits(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING, plan_give_up
+from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING, NotWaitingError, plan_give_up
 from redbroker.admin.key_requests import plan_key_request
 from redbroker.admin.reports.waiting_keys import parse_position
 from redbroker.console.access import Permission
@@ -24,7 +24,10 @@ async def show_give_up(request: Request) -> Response:
     name = request.query_params.get("name", "")
     get_user(request).require_change(Permission.READ_GROUP, name)
     position = request.query_params.get("record", "")
-    plan = await plan_give_up(get_cluster(request), name, *parse_position(position))
+    try:
+        plan = await plan_give_up(get_cluster(request), name, *parse_position(position))
+    except NotWaitingError:
+        return redirect_not_waiting(name)
     return render_page(
         request,
         "groups/group_give_up.html",
@@ -35,6 +38,11 @@ async def show_give_up(request: Request) -> Response:
         order_note=ORDER_NOTE,
         warning=OUTAGE_WARNING if plan.is_outage else None,
     )
+
+
+def redirect_not_waiting(group: str) -> Response:
+    """Open the page of a group in place of a question about a record that no longer waits."""
+    return RedirectResponse(f"/group?{urlencode({'name': group, 'not_waiting': 1})}", 303)
 
 
 async def give_up(request: Request) -> Response:

@@ -192,6 +192,7 @@ async def show_group(request: Request) -> Response:
         partition_count=len(partitions),
         retry_topic_count=len(retry_topics),
         shows_retries=shows_retries,
+        is_not_waiting="not_waiting" in request.query_params,
         lag=snapshot["lag"],
         lag_s=max((row["due_s"] for row in snapshot["partitions"]), default=0.0),
         lag_notes=list_lag_notes(name, snapshot["partitions"]),

@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING
+from redbroker.admin.giving_up import ORDER_NOTE, OUTAGE_WARNING, NotWaitingError
 from redbroker.admin.key_requests import (
     KeyPlan,
     describe_outcomes,
@@ -20,6 +20,7 @@ from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_user
 from redbroker.console.forms import read_form
+from redbroker.console.pages.giving_up import redirect_not_waiting
 from redbroker.console.rendering import render_page
 from redbroker.console.values import escape_invisible
 from redbroker.engine.reports.key_requests import Action
@@ -31,7 +32,10 @@ if TYPE_CHECKING:
 
 async def show_plan(request: Request) -> Response:
     """Ask first: `/group/keys?name=GROUP&action=give-up`, with `cause=` or `record=`, or else for all keys."""
-    plan = await _load_plan(request)
+    try:
+        plan = await _load_plan(request)
+    except NotWaitingError:
+        return redirect_not_waiting(request.query_params["name"])
     gives_up = plan.request.action == "give-up"
     return render_page(
         request,

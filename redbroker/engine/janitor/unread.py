@@ -257,8 +257,8 @@ class UnreadCounter:
             start = lag.wanted_from
             records = await self._count_open(partition, position, start, end)
         has_members = is_subscribed(group_lag.group, partition.topic.name)
-        may_have_read_on = has_members and position.done is None  # a handler that notes its work commits it at once
-        is_exact = is_exact and not may_have_read_on and position.offset >= 0
+        # A member can still handle what it has fetched, such as the records behind a waiting key.
+        is_exact = is_exact and not has_members and position.offset >= 0
         has_position = position.offset >= 0 or RETRY_TOPIC.fullmatch(partition.topic.name)
         # A member may read without commits, and a consumer that never joins may have assigned itself other partitions.
         may_not_need = has_members or group_lag.group.epoch == 0

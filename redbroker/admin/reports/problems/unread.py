@@ -47,9 +47,16 @@ def _describe_missed(facts: ServiceFacts, missed: MissedRecords) -> Problem:
     ago = _format_age(facts, missed)
     verb = "finished" if subject == "queue" else "committed"
     effect = f"Retention has deleted what it had not {verb}, most recently {ago} ago."
-    if not missed.is_exact:
-        effect += " It may have fetched some of that in time."
-    remedy = f"Send again what is needed. To lose no more, read sooner, or raise {_name_limit(facts, missed)}."
+    if missed.had_members and not missed.is_exact:
+        claim = "may have missed"
+        effect += " It was running, and can still handle what it had fetched by then. The rest is lost."
+        remedy = "Check which were handled before you send any again, or they run twice."
+    else:
+        claim = "has missed"
+        remedy = "Send again what is needed."
+        if not missed.is_exact:
+            effect += " It may have fetched some of that in time."
+    remedy += f" To lose no more, read sooner, or raise {_name_limit(facts, missed)}."
     if _is_deserted(facts, group, missed.topic):
         remedy += advise_retiring(facts, [(group, missed.topic)])
     return build_problem(
@@ -58,7 +65,7 @@ def _describe_missed(facts: ServiceFacts, missed: MissedRecords) -> Problem:
         subject,
         group,
         detail=f"{missed.topic}:left" if missed.loss == LEFT else missed.topic,
-        sentence=f"{subject.capitalize()} {group} has missed {records} of {missed.topic}",
+        sentence=f"{subject.capitalize()} {group} {claim} {records} of {missed.topic}",
         effect=effect,
         remedy=remedy,
         since_ms=missed.since_ms,

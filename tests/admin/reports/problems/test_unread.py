@@ -99,7 +99,7 @@ async def test_the_loss_of_a_running_consumer_outlasts_its_jump_and_its_end(engi
         assert (await anext(consumer)).offset == 100
         await consumer.commit()
         [problem] = await load_problems(engine)
-        assert problem["sentence"] == "Group billing has missed up to 99 messages of orders"
+        assert problem["sentence"] == "Group billing may have missed up to 99 messages of orders"
         assert problem["severity"] == "critical"
     [later] = await load_problems(engine)
     assert (later["severity"], later["mark"], later["fix"]) == ("critical", problem["mark"], "")
@@ -215,6 +215,7 @@ async def test_the_loss_of_a_stopped_group_is_a_warning_that_can_be_ended(
     await engine.janitor.trim()
     [problem] = await load_problems(engine)
     assert problem["sentence"] == "Group billing has missed 90 messages of orders"
+    assert problem["remedy"].startswith("Send again what is needed.")
     assert (problem["id"], problem["severity"], problem["count"]) == ("deleted_unread:billing:orders", "warning", 90)
     assert sort_problems([problem, {**problem, "kind": "stuck"}])[0]["kind"] == "stuck"
     if remedy == "delete the group":
