@@ -33,7 +33,6 @@ LOG_BOUNDS = re.compile("log_start|high_watermark|log_end|last_stable")
 NO_COUNTS = {
     "admin/dead_letters/letters.py _estimate_record_bytes": "the size of a read",
     "admin/groups.py resolve_moves": "`change` is in offsets",
-    "admin/remote/on_kafka.py _build_partial_snapshot": "the lag on Apache Kafka, as its tools show it",
     "admin/reports/expiring.py _estimate_unread_bytes": "a share of the bytes",
     "admin/reports/problems/left_behind.py _count_deleted": "limits a count of the ledger",
     "admin/skipped_events/resending.py _count_events": "limits a count of the ledger",
