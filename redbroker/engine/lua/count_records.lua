@@ -29,7 +29,8 @@ local HEADER_BYTES = 61
 local local_start, written, batches, cleaned, erased =
   unpack(redis.call('HMGET', state, 'start', 'written', 'batches', 'cleaned', 'erased'))
 local has_markers = redis.call('EXISTS', transactions) == 1 or was_mirrored(producers)
-local has_gaps = offset < tonumber(cleaned or 0) or offset < tonumber(erased or 0)
+-- At `cleaned` itself, the deletion of finished jobs can have left a filler batch.
+local has_gaps = offset <= tonumber(cleaned or -1) or offset < tonumber(erased or 0)
 local offset_string = string.format('%.0f', offset)
 if offset < tonumber(local_start or 0) then -- the first record can only be in the bucket
   local object_name = redis.call('ZREVRANGEBYSCORE', objects, '(' .. offset_string, '-inf', 'LIMIT', 0, 1)[1]

@@ -72,11 +72,8 @@ async def _accept_chunk(
         await share.acknowledge(member_id, LIMITS, [Acknowledgement("accept", first, last) for first, last in spans])
         await _store_emptied_spans(engine, topic, partition, queue, spans)
     # Count the records, because the markers of transactions have offsets, too.
-    counts = await engine.status.count_records([(topic, partition, first, last + 1) for first, last in spans])
-    job_count = 0
-    for (first, last), count in zip(spans, counts, strict=True):
-        job_count += count.records if count else last - first + 1  # without a count, assume one job per offset
-    return job_count
+    ranges = [(topic, partition, first, last + 1) for first, last in spans]
+    return sum(await engine.status.count_or_bound_records(ranges))
 
 
 async def _store_emptied_spans(
