@@ -10,6 +10,7 @@ import orjson
 import pytest
 
 from redbroker import Connection, KafkaError, Producer, RedBroker, TopicPartition
+from redbroker.admin.losses import Loss
 from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.errors import ErrorCode
 from redbroker.blocking import Admin
@@ -141,7 +142,7 @@ CALLS = [
     Call(
         lambda admin: admin.delete_group("billing"),
         "group delete billing --yes",
-        ("/group/delete?name=billing", {}),
+        ("/group/delete?name=billing", {"losses": Loss("", topic="orders", owner="billing").token}),
         {"group billing": None},
         "delete group billing",
     ),

@@ -259,7 +259,7 @@ async def test_retries_that_a_process_on_redis_has_left_under_another_prefix_are
         await app.send("b.moved", 0)
         await until(lambda: app.health()["subscriptions"][0]["retried"])
     async with service(**login(teams)):
-        assert "has at most 1 waiting retry record," in caplog.text
+        assert "has 1 waiting retry record," in caplog.text
         assert "alice -o read --topic b.moved.a-moved." in caplog.text
 
 

@@ -36,7 +36,9 @@ def preview_books(tmp_path: Path) -> Iterator[Books]:
 
 async def lose_orders(billing: Billing, books: Books) -> None:
     """Book 20 orders, and restore the database to where it had 10."""
-    await billing.run_once(range(10), books)
+    async with billing.running():
+        await billing.send(range(10))
+        await billing.wait_for_commits(10)  # so the backup has the checkpoint after all of them
     backup = books.save()
     await billing.run_once(range(10, 20), books)
     books.restore(backup)

@@ -1,5 +1,6 @@
 """The actions of a person: commands through the Kafka port, and the console."""
 
+import re
 from functools import partial
 
 from tests.support.command import command
@@ -74,7 +75,11 @@ def list_commands() -> list[Action]:
 
 def use_console(path: str, needed: Grants, form: dict[str, str] | None = None, *, queue: str = "a.jobs") -> Action:
     def perform(stage: Stage) -> Outcome:
-        response = stage.run(stage.ask_console(path, form))
+        fields = form
+        if form is not None and path.startswith("/group/delete"):  # confirm the losses that its question names
+            question = stage.run(stage.ask_console(path, None)).text
+            fields = form | {"losses": " ".join(re.findall(r'name="losses" value="(.*?)"', question))}
+        response = stage.run(stage.ask_console(path, fields))
         return Outcome(response.status_code < 400, response.text)
 
     name = " ".join(["console", path, *(form or {}).values()])
