@@ -31,7 +31,7 @@ EFFECTS = (
     "Order 1043 needs another card.",
 )
 BEFORE_REPAIR = {"billing": "done", "mails": "done", "orders": "done", "shipping": "dead"}
-VARYING = re.compile(r"\d{4}-\d\d-\d\d [\d:]+|\S+ s ago|\d+ records in \d+ topics|…")
+VARYING = re.compile(r"\d{4}-\d\d-\d\d [\d:]+|\S+ s ago|\d+ offsets in \d+ topics|…")
 """The parts of an output in the manual that differ from run to run, or are left out."""
 
 
