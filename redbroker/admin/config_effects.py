@@ -232,7 +232,13 @@ def _count_lost(work: WorkRow | None, *, owed: bool, others: bool) -> int:
     if work is not None and "open" not in work:  # nothing shows whether a hidden owner is owed its records
         return 1
     owed_count = work.get("owed", 0) if work else 0
-    return (owed_count if owed else 0) + (_count_open(work) - owed_count if others else 0)
+    other_count = _count_open(work) - owed_count
+    lost_count = 0
+    if owed:
+        lost_count += owed_count
+    if others:
+        lost_count += other_count
+    return lost_count
 
 
 def _describe(topic: Topic, owner: str | None, work: WorkRow, effect: str, *, loses: bool) -> str:

@@ -79,7 +79,8 @@ async def _find_services(request: Request, search_term: str) -> list[Link]:
         links.append(Link(f"/services?{urlencode({'service': name})}", "service", name))
         groups = {link["group"] for link in service_map["links"] if link["service"] == name and link["group"]}
         for group in sorted(groups - {name, BROADCAST}):
-            links.append(Link(f"/group?{urlencode({'name': group})}", f"group of the service {name}", group))  # noqa: PERF401
+            path = f"/group?{urlencode({'name': group})}"
+            links.append(Link(path, f"group of the service {name}", group))
     return links
 
 

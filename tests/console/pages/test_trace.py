@@ -467,10 +467,20 @@ def test_the_search_field_finds_a_stopped_service(site: Site, monkeypatch: pytes
 
 
 PAGES_WITH_BUTTONS = (
-    "/trace?value=7", "/topics", "/topics/payments", "/topics/payments/messages/0/0", "/topics/payments/configs",
-    "/topics/payments/partitions", "/group?name=shipping", "/dead-letters/payments.dlq",
-    "/dead-letters/payments.dlq/0/0", "/access", "/access/acls", "/access/quotas", "/access/user?name=*",
-)  # fmt: skip
+    "/trace?value=7",
+    "/topics",
+    "/topics/payments",
+    "/topics/payments/messages/0/0",
+    "/topics/payments/configs",
+    "/topics/payments/partitions",
+    "/group?name=shipping",
+    "/dead-letters/payments.dlq",
+    "/dead-letters/payments.dlq/0/0",
+    "/access",
+    "/access/acls",
+    "/access/quotas",
+    "/access/user?name=*",
+)
 
 
 def test_a_read_only_console_says_how_to_get_its_buttons(site: Site) -> None:
