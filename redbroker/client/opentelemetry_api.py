@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextvars import Token
 
 from opentelemetry import context, propagate, trace
@@ -64,6 +64,18 @@ class OpenTelemetry:
     def detach(self, token: Token[Context]) -> None:
         """Restore the context that was current before `attach`."""
         context.detach(token)
+
+    @contextlib.contextmanager
+    def suppress_instrumentation(self) -> Iterator[None]:
+        """Run a block in which the instrumentations of libraries create no spans."""
+        # They obey this plain key. Their own function for it is in a package that the API does not include.
+        suppressed = context.set_value("suppress_instrumentation", True)
+        token = context.attach(suppressed)
+        try:
+            yield
+        finally:
+            if context.get_current() is suppressed:  # not if Python garbage collects a coroutine in another context
+                context.detach(token)
 
     def start_span(self, topic: str, parent: Context, attributes: Attributes, linked: Sequence[Span] = ()) -> Span:
         """Start the consumer span `process <topic>` within `parent`, with links to other spans."""

@@ -4,7 +4,7 @@
     Handler.run                            └─► time limit ─► hooks ─► event loop, thread or child ─► the function
 
 So the log lines of a failure, and its copy in a retry or dead-letter topic, have the fields and the span, too.
-If the program uses Sentry, each attempt also has its own scope.
+If the program uses Sentry, each attempt also has its own scope, trace and breadcrumbs.
 Streams call their functions for columns of records, and have only a span around each batch: see their `spans.py`.
 """
 
@@ -20,7 +20,7 @@ from redbroker.app.calls.batch_spans import open_batch_span
 from redbroker.app.calls.failure_log import FailureLog
 from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, describe_record
-from redbroker.app.calls.sentry_scopes import SENTRY_MODULE, fork_scope
+from redbroker.app.calls.sentry_scopes import SENTRY_MODULE, open_attempt_scope
 from redbroker.app.calls.threads import Threads
 from redbroker.base.error_text import LoggedTracebacks
 from redbroker.base.tracebacks import release_frames
@@ -127,7 +127,7 @@ class Chain:
         sentry_scope = None  # entered without `with`, which would slow down programs without Sentry
         try:
             if SENTRY_MODULE in sys.modules:
-                sentry_scope = fork_scope()
+                sentry_scope = open_attempt_scope()
                 sentry_scope.__enter__()
             if not needs_span:
                 return await work(subject, None)

@@ -7,6 +7,7 @@ This module does nothing, and does not load Sentry, unless the program has initi
 import contextlib
 import contextvars
 import sys
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -27,6 +28,32 @@ def fork_scope() -> AbstractContextManager[object]:
     import sentry_sdk
 
     return sentry_sdk.isolation_scope()
+
+
+@contextlib.contextmanager
+def open_attempt_scope() -> Iterator[None]:
+    """Run a block with a copy of the current scope, but with a new trace and no breadcrumbs."""
+    with fork_scope():
+        if uses_sentry():
+            import sentry_sdk
+
+            for scope in (sentry_sdk.Scope.get_isolation_scope(), sentry_sdk.Scope.get_current_scope()):
+                scope.clear_breadcrumbs()
+                scope.set_new_propagation_context()
+                scope.span = None  # the app may have been started within one
+        yield
+
+
+@contextlib.contextmanager
+def mute_scope() -> Iterator[None]:
+    """Run a block that sends no spans, and whose breadcrumbs end with it."""
+    with fork_scope():
+        if uses_sentry():
+            import sentry_sdk
+
+            with contextlib.suppress(AttributeError):  # Sentry 2 lacks it, but sends no span without a parent
+                sentry_sdk.Scope.get_current_scope().span = sentry_sdk.traces.NoOpSpan()
+        yield
 
 
 def is_scope(value: object) -> bool:

@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Protocol, Self
 
 from redbroker.app.calls.threads import Threads
+from redbroker.app.calls.untraced import untraced
 from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.connector import Connector
 from redbroker.features.outbox.lost_events import ReportLoss
@@ -156,7 +157,8 @@ class Statements:
         """Call a function with a synchronous connection, which is discarded if it raises. Return its result."""
         try:
             async with self._lock, asyncio.timeout(STATEMENT_S):
-                return await self._call(function)
+                with untraced():
+                    return await self._call(function)
         except Exception:
             self._database.note_doubt()  # a restore or a failover ends the connections
             raise

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from redbroker.app.calls.threads import Threads
+from redbroker.app.calls.untraced import untraced
 from redbroker.features.outbox.connector import CLOSE_S
 from redbroker.features.outbox.database import STATEMENT_S, Database
 
@@ -129,9 +130,8 @@ class LibpqListener(Listener):
 @contextlib.asynccontextmanager
 async def open_listener(database: Database, on_notified: Callable[[], None]) -> AsyncIterator[Listener]:
     """Connect as the application does, and close the connection after the block. Raises the errors of the driver."""
-    threads = Threads()
     listener: Listener
-    try:
+    with untraced(), contextlib.closing(Threads()) as threads:
         async with asyncio.timeout(STATEMENT_S):
             connection = await database.connect_driver(threads)
         if hasattr(connection, "add_listener"):
@@ -142,5 +142,3 @@ async def open_listener(database: Database, on_notified: Callable[[], None]) -> 
             yield listener
         finally:
             await listener.close()
-    finally:
-        threads.close()

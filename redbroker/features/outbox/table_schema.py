@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
+from redbroker.app.calls.untraced import untraced
 from redbroker.client.config import warn_once
 from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.dialects import execute, execute_in_driver, execute_insert
@@ -144,7 +145,7 @@ class TableSchema:
         return None
 
     def _find_schema_of_new_connection(self, db: SqlConnection) -> str | None:
-        with self._open_connection(db) as new_connection:
+        with untraced(), self._open_connection(db) as new_connection:
             return _get_visible_schema(dict(execute(new_connection, LIST_SCHEMAS)))
 
 

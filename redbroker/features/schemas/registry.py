@@ -14,6 +14,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
+from redbroker.app.calls.untraced import untraced
 from redbroker.base.secret import Secret, format_origin
 from redbroker.features.schemas.libraries import explain_missing_extra
 from redbroker.settings.config import Settings, SettingsError
@@ -138,7 +139,8 @@ class Registry:
 
         def run() -> None:
             try:
-                result.set_result(work())
+                with untraced():
+                    result.set_result(work())
             except Exception as error:
                 result.set_exception(error)
             finally:

@@ -335,6 +335,29 @@ async def test_a_part_of_a_split_batch_has_the_context_of_its_own_call(reports: 
     check_only_bob(reports, has_hook=False)
 
 
+@pytest.mark.parametrize("kind", ["handler", "job", "child"])
+async def test_a_call_has_its_own_trace_and_breadcrumbs(valkey: Server, reports: Reports, kind: str) -> None:
+    def decline(customer: str) -> None:
+        sentry_sdk.add_breadcrumb(message=customer)
+        sentry_sdk.set_tag("trace", sentry_sdk.get_current_scope().get_trace_context()["trace_id"])
+        raise ValueError("the card was declined")
+
+    app = RedBroker(valkey.url)
+    send = declare(app, kind, decline, concurrency=1)
+    with sentry_sdk.isolation_scope(), sentry_sdk.start_span(name="start"):
+        sentry_sdk.set_tag("region", "north")
+        sentry_sdk.add_breadcrumb(message="start")
+        async with app:
+            for customer in CUSTOMERS:
+                await send(customer)
+            await until(lambda: len(reports.events) == len(CUSTOMERS))
+    breadcrumbs = [[crumb["message"] for crumb in event["breadcrumbs"]["values"]] for event in reports.events]
+    assert sorted(breadcrumbs) == [[customer] for customer in CUSTOMERS]
+    assert {event["tags"]["region"] for event in reports.events} == {"north"}
+    assert len({event["contexts"]["trace"]["trace_id"] for event in reports.events}) == len(CUSTOMERS)
+    assert len({event["tags"]["trace"] for event in reports.events}) == len(CUSTOMERS)  # as the function has seen it
+
+
 async def test_a_child_needs_nothing_that_sentry_2_0_lacks(
     valkey: Server, reports: Reports, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.calls.error_context import build_context, note_failure_context
 from redbroker.app.calls.handler import Handler, wait_for_fresh_permit
 from redbroker.app.calls.hooks import Hook, Hooks, enter_sync_hooks
-from redbroker.app.calls.sentry_scopes import fork_scope
+from redbroker.app.calls.sentry_scopes import open_attempt_scope
 from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.sending.handler_call import CURRENT_CALL, can_give_up_send, pause_time_limit
 from redbroker.features.jobs.app.job import Job
@@ -95,7 +95,7 @@ class ChildFunction:
         if self._inbox is not None and not self._has_run:
             self._inbox._forget_inherited_connections()
         self._has_run = True
-        with fork_scope():
+        with open_attempt_scope():
             if changes is not None:
                 self.variables.apply_changes(changes)
             try:
