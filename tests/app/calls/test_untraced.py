@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.features.outbox.conftest import postgres as postgres
+from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import METADATA
 from tests.support.postgres import Postgres
 from tests.support.servers import Server
@@ -15,12 +16,17 @@ from tests.support.servers import Server
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("library", ["sqlalchemy", "sqlalchemy-async", "django"])
-def test_only_the_work_of_requests_and_calls_is_reported(valkey: Server, postgres: Postgres, library: str) -> None:
+def create_database(postgres: Postgres) -> sa.URL:
     url = postgres.new_database("psycopg")
     engine = sa.create_engine(url)
     METADATA.create_all(engine)
     engine.dispose()
+    return engine.url
+
+
+@pytest.mark.parametrize("library", ["sqlalchemy", "sqlalchemy-async", "django"])
+def test_only_the_work_of_requests_and_calls_is_reported(valkey: Server, postgres: Postgres, library: str) -> None:
+    url = create_database(postgres)
     command = [sys.executable, "-m", "tests.app.calls.traced_service", valkey.url, str(url), library]
     reported = json.loads(subprocess.check_output(command, timeout=120))
 
@@ -42,3 +48,37 @@ def check_spans(statements_by_root: dict[str, str]) -> None:
     assert "redbroker_outbox (event_id" in statements_by_root["request"]
     assert "INSERT INTO redbroker_inbox" in statements_by_root["process orders"]
     assert "SELECT 'bob'" in statements_by_root["process orders"]
+
+
+def test_sentry_sees_the_row_of_a_handler_with_an_inbox_in_django(valkey: Server, postgres: Postgres) -> None:
+    program = f"""
+        sys.modules["gevent"] = None  # Sentry would import it, and then no statement bypasses Django
+        import sentry_sdk
+        from sentry_sdk.integrations.django import DjangoIntegration
+        from tests.support.waiting import until
+
+        sentry_sdk.init(
+            release="1",
+            before_breadcrumb=lambda crumb, _: print(crumb["message"]),
+            auto_enabling_integrations=False,
+            integrations=[DjangoIntegration()],
+        )
+        app = RedBroker({valkey.url!r})
+        orders = app.topic("orders", value=int, partitions=1)
+        billed = []
+
+        @orders.subscribe(group="billing", inbox=app.inbox("default"))
+        def bill(order: int) -> None:
+            print("billed")
+            billed.append(order)
+
+        async def main() -> None:
+            async with app:
+                for order in range(3):
+                    await orders.send(order)
+                await until(lambda: len(billed) == 3)
+
+        asyncio.run(main())
+    """
+    *before_calls, _ = run_django(create_database(postgres), program).split("billed")
+    assert ["redbroker_inbox (id, expires_ms)" in output for output in before_calls] == [True] * 3

@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import CursorWrapper
 
 from redbroker.app.calls.django_connections import is_in_test_case
 from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
@@ -91,7 +92,8 @@ class DjangoConnection(SqlConnection):
     def has_statement_hooks(self) -> bool:
         """Return whether Django logs its queries, or has another wrapper than those of this module."""
         wrapper_modules = {getattr(wrapper, "__module__", None) for wrapper in self._db.execute_wrappers}
-        return bool(self._db.queries_logged or wrapper_modules - {__name__})
+        is_patched = hasattr(CursorWrapper.execute, "__wrapped__")  # as by Sentry
+        return bool(is_patched or self._db.queries_logged or wrapper_modules - {__name__})
 
     def convert_errors(self, sql: str) -> AbstractContextManager[object]:
         return self._db.wrap_database_errors
