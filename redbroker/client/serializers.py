@@ -9,6 +9,7 @@ these into a DeserializationError with topic, partition and offset.
 
 import dataclasses
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, get_args, get_origin
 
 import orjson
@@ -156,10 +157,15 @@ def make_serializer(annotation: Any) -> Serde:
     except Exception as error:
         raise TypeError(f"{annotation!r} is not a type for keys or values: {error}") from None
 
+    def validate(data: bytes) -> Any:
+        return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)
+
     def read(data: bytes) -> Any:
         try:
-            return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)
+            return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)  # for each record, so without a call
         except ValidationError as error:
+            with suppress(ValidationError):
+                return decode_with_empty_cells(validate, data, error)
             raise hide_input(error) from None
 
     def write_with_aliases(value: Any) -> bytes:
@@ -177,6 +183,32 @@ def make_serializer(annotation: Any) -> Serde:
         issubclass(annotation, BaseModel) or dataclasses.is_dataclass(annotation)
     )
     return _restrict_to_class(annotation, serializer) if is_model_class else serializer
+
+
+def decode_with_empty_cells(validate: Callable[[bytes], Any], data: bytes, error: ValidationError) -> Any:
+    """Validate a JSON object of strings once more, with null for each "" that cannot be parsed. Else raise `error`.
+
+    CSV has one spelling for "" and None, and only the reader's type, such as `int | None`, knows which is meant. What a
+    constraint or a custom validator has rejected stays rejected.
+    """
+    locations = []
+    for problem in error.errors():
+        is_unparsed = problem["type"].endswith("_parsing") or problem["type"] in ("enum", "literal_error")
+        if is_unparsed and problem["input"] == "":
+            locations.append(problem["loc"])
+    row = from_json(data) if locations else None
+    if not isinstance(row, dict) or not all(isinstance(cell, str) for cell in row.values()):
+        raise error
+    columns_by_member: dict[tuple[int | str, ...], set[int | str]] = {}
+    for location in locations:
+        for depth, name in enumerate(location):
+            if row.get(name) == "":
+                columns_by_member.setdefault(location[:depth], set()).add(name)
+    # A column can be a number in one member of a union, and a string in another. So the smallest change comes first.
+    for columns in sorted(columns_by_member.values(), key=len):
+        with suppress(ValidationError):
+            return validate(to_json(row | dict.fromkeys(columns)))
+    raise error
 
 
 def has_open_type(schema: Any) -> bool:

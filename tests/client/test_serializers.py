@@ -1,12 +1,14 @@
 """An encoded value is decoded to an equal one, or encoding it raises an error."""
 
 import dataclasses
+import json
 import math
+import traceback
 from collections import OrderedDict
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from enum import Enum
-from typing import Any, Literal, NamedTuple, TypedDict
+from enum import Enum, IntEnum
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -14,7 +16,17 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, ConfigDict, Field, Json, SecretStr, computed_field
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    Json,
+    SecretStr,
+    StrictInt,
+    ValidationError,
+    computed_field,
+    create_model,
+)
 from pydantic.alias_generators import to_camel
 
 from redbroker.app.values.encoding import cached_serializer
@@ -339,3 +351,60 @@ def test_a_form_is_refused_unless_the_type_has_its_lists(annotation: Any, wrap: 
     for data in dict(form.items()), OrderedDict(form.lists()):
         assert decode(encode(wrap(data=data))) == wrap(data=data)
     assert make_serializer(dict[str, list[str]]).encode(form) == b'{"email":["ann@example.com"]}'
+
+
+class Rank(IntEnum):
+    LOW = 1
+
+
+def decode_row(annotation: Any, **cells: Any) -> Any:
+    return make_serializer(annotation).decode(json.dumps(cells).encode())
+
+
+@pytest.mark.parametrize("kind", [int, float, bool, Decimal, date, datetime, UUID, Rank, Literal["a"], int | date])
+def test_an_empty_cell_is_none_only_for_a_field_that_cannot_parse_it(kind: Any) -> None:
+    row = create_model(
+        "Row",
+        cell=(kind | None, Field(alias="Cell")),
+        text=str,
+        note=str | None,
+        either=int | str | None,
+        price=Decimal,
+    )
+    decoded = decode_row(row, Cell="", text="", note="", either="", price="0.12345678901234567891")
+    assert decoded == row(Cell=None, text="", note="", either="", price=Decimal("0.12345678901234567891"))
+
+
+@pytest.mark.parametrize(
+    ("field", "cells"),
+    [
+        ((int, 0), {"cell": ""}),
+        (int | None, {"cell": "n/a"}),
+        (int | None, {"cell": "", "other": 1}),
+        (StrictInt | None, {"cell": ""}),
+        (Annotated[str, Field(min_length=1)] | None, {"cell": ""}),
+    ],
+)
+def test_other_wrong_cells_are_rejected(field: Any, cells: dict[str, Any]) -> None:
+    with pytest.raises(ValidationError) as raised:
+        decode_row(create_model("Row", cell=field), **cells)
+    assert "input_value" not in "".join(traceback.format_exception(raised.value))
+
+
+class PaidRow(BaseModel):
+    type: Literal["paid"]
+    coupon: int | None
+    note: int | None
+
+
+@dataclasses.dataclass
+class ShippedRow:
+    type: Literal["shipped"]
+    coupon: int | None
+    note: str | None
+
+
+@pytest.mark.parametrize("union", [PaidRow | ShippedRow, Annotated[PaidRow | ShippedRow, Field(discriminator="type")]])
+def test_each_member_of_a_union_has_its_own_empty_cells(union: Any) -> None:
+    assert decode_row(union, type="paid", coupon="", note="") == PaidRow(type="paid", coupon=None, note=None)
+    assert decode_row(union, type="shipped", coupon="", note="") == ShippedRow("shipped", None, "")

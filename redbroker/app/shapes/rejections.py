@@ -5,13 +5,14 @@ The shape becomes a validator of pydantic that accepts at least what the reader 
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from pydantic_core import SchemaError, SchemaValidator, ValidationError
 
 from redbroker.app.shapes.scalars import BOUNDS, SAMPLES, accepts_constant
 from redbroker.app.shapes.shape import NULL, Node, Shape
-from redbroker.client.serializers import describe_error
+from redbroker.client.serializers import decode_with_empty_cells, describe_error
 
 NODES_MAX = 2_000
 DEPTH_MAX = 40
@@ -41,6 +42,7 @@ def build_explainer(shape: Shape, *, is_call: bool = False) -> Explainer | None:
     except SchemaError, TypeError, ValueError:  # another version of pydantic has stored a limit that this one lacks
         return None
     is_pydantic = any(node.kind == "scalar" and not node.by_msgspec for node in shape.nodes)
+    is_msgspec = any(node.by_msgspec for node in shape.nodes)
 
     def explain(data: bytes) -> str:
         try:
@@ -53,6 +55,10 @@ def build_explainer(shape: Shape, *, is_call: bool = False) -> Explainer | None:
         try:
             validate(data)
         except ValidationError as error:
+            if not is_msgspec:
+                with suppress(ValidationError):
+                    decode_with_empty_cells(validate, data, error)
+                    return ""
             problem = error.errors()[0]
             if problem["type"] == "json_invalid" and not is_pydantic and _may_be_json(data):
                 return ""

@@ -187,6 +187,24 @@ def test_produce_checks_a_whole_file_first(services: Services, monkeypatch: pyte
     assert services.list_values() == [*large_lines, *large_lines, BAD]
 
 
+def test_empty_cells_reach_a_typed_handler(services: Services) -> None:
+    @dataclass
+    class Row:
+        cents: int
+        coupon: int | None
+        note: str
+
+    handled: list[Row] = []
+    app = RedBroker(services.url)
+    app.topic("orders", value=Row, partitions=1).subscribe(group="billing")(lambda row: handled.append(row))
+    services.start(app)
+    words = ("produce orders --csv --key id --file", "id,cents,coupon,note")
+    assert "cents: Input should be" in services.run(*words, "1,,7,a").err
+    assert services.run(*words, "1,500,,", "1,600,7,a").code == 0
+    wait_until(lambda: len(handled) == 2, 30)
+    assert handled == [Row(500, None, ""), Row(600, 7, "a")]
+
+
 def test_a_pipe_follows_a_deploy_and_ends_at_a_wrong_line(services: Services) -> None:
     stop_old_version = services.start(services.create_app(value=Order))
     words = [*REDBROKER, "produce", "orders", "--storage", services.url]
