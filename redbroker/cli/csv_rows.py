@@ -5,7 +5,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
+from itertools import islice
 from typing import NamedTuple, TextIO
 
 from redbroker.base.errors import UsageError
@@ -16,144 +16,136 @@ SEPARATOR_LINE = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
 """The first line with which a file can name its separator for Excel."""
 UNDECODED_BYTE = re.compile("[\udc80-\udcff]")
 """What the error handler `surrogateescape` makes of a byte that is not UTF-8."""
-ROW_CHARS_MAX = 64 << 20
-"""Larger than a record. It bounds the memory if a quote is never closed."""
+NUMBER_OR_DATE = re.compile(r"[-+]?\d[\d.,:/ -]*")
+TEXT_CHARS_MAX = 64 << 20
+"""The longest line or cell: larger than a record. It bounds the memory if a quote is never closed."""
+HEAD_LINES = 100
+"""The header must be within so many lines."""
 EXCERPT_CHARS = 200
 
 
-class Row(NamedTuple):
-    """The cells of a row, its text in the file, and the number of the line where it begins."""
+class Header(NamedTuple):
+    """A row that may name the columns. A column without a name has ""."""
 
-    line_number: int
-    cells: list[str]
-    text: str
+    last_line: int
+    names: list[str]
+    separator: str
+
+    @property
+    def width(self) -> int:
+        """The number of columns up to the last one with a name."""
+        return max(number for number, name in enumerate(self.names, 1) if name)
 
 
 class CsvTable:
-    """A file whose first row has the names of its columns. `read_rows` can be called more than once.
+    """A file with a header that has `key_column`. `read_rows` can be called more than once. Raises `UsageError`.
 
-    `file` must be seekable, and open with `newline=""` and `errors="surrogateescape"`. Raises `UsageError` unless the
-    header has `key_column`. The attribute `key_name` is that column as the file spells it.
+    `file` must be seekable, and open with `newline=""` and `errors="surrogateescape"`. The attribute `key_name` is the
+    key's column as the file spells it.
     """
 
     def __init__(self, file: TextIO, key_column: str) -> None:
         self._file = file
         self._has_warned = False
-        csv.field_size_limit(ROW_CHARS_MAX)
-        self._separator, header = self._find_header(key_column)
+        csv.field_size_limit(TEXT_CHARS_MAX)
+        head = list(islice(_read_lines(file), HEAD_LINES))
+        self._header = _find_header(head, key_column)
+        line_number, names, separator = self._header
         # A space after a separator is only layout if the header has it, too.
-        separator_count = len(_list_names(header)) - 1
-        self._skips_spaces = header.text.count(f"{self._separator} ") >= separator_count > 0
-        self._names = _list_names(header)
-        for name, count in Counter(self._names).items():
-            if count > 1:
-                description = f"named {name!r}" if name else "without a name"
-                raise UsageError(
-                    f"line {header.line_number} has {count} columns {description}; fix: give each its own name"
-                )
-        key_names = _match_names(self._names, key_column)
-        if len(key_names) > 1:
+        self._skips_spaces = head[line_number - 1].count(f"{separator} ") >= self._header.width - 1 > 0
+        for name, count in Counter(names).items():
+            if name and count > 1:
+                raise UsageError(f"line {line_number} has {count} columns named {name!r}; fix: give each its own name")
+        self.key_name, *other_names = _match_names(names, key_column)
+        if other_names:
+            spellings = _format_names([self.key_name, *other_names])
+            raise UsageError(f"line {line_number} has the columns {spellings}; fix: spell --key as one of them")
+        if NUMBER_OR_DATE.fullmatch(self.key_name):
             raise UsageError(
-                f"line {header.line_number} has the columns {_format_names(key_names)}; fix: spell --key as one of them"
+                f"{self.key_name!r} in line {line_number} looks like a value, and that row would be lost; fix: add a"
+                " header that names the columns with words, and pass one of them as --key"
             )
-        self.key_name = key_names[0]
+
+    def describe_header(self) -> str:
+        """Return a note that says where the records begin. A row of words can look like a header."""
+        return f"rows begin below the header in line {self._header.last_line}: {_format_names(self._header.names)}"
 
     def read_rows(self) -> Iterator[tuple[int, dict[str, str]]]:
         """Yield the line number of each row below the header, and its cells by column. Raises `UsageError`."""
-        rows = self._split_rows(self._separator, skips_spaces=self._skips_spaces)
-        next(rows)  # the header
-        first_row = None
-        for row in rows:
-            first_row = first_row or row
-            self._check_cell_count(row, first_row)
-            self._check_is_no_header(row)
-            self._warn_of_spaces(row)
-            yield row.line_number, dict(zip(self._names, row.cells, strict=False))
+        names = self._header.names
+        unnamed_columns = [column for column, name in enumerate(names) if not name]
+        filled_unnamed_columns = set()
+        cell_count = None
+        for line_number, cells in self._split_rows():
+            cell_count = cell_count or max(len(cells), self._header.width)
+            if len(cells) != cell_count or "".join(cells[len(names) :]).strip():
+                raise UsageError(self._explain_cell_count(line_number, cells))
+            self._check_is_no_header(line_number, cells)
+            row = dict(zip(names, cells, strict=False))
+            row.pop("", None)
+            for column in unnamed_columns:
+                if column < len(cells) and cells[column].strip():
+                    filled_unnamed_columns.add(column)
+                    row[""] = cells[column]
+            if len(filled_unnamed_columns) > 1:
+                raise UsageError(f"line {line_number} fills a second column without a name; fix: name it in the header")
+            yield line_number, row
 
-    def _find_header(self, key_column: str) -> tuple[str, Row]:
-        """Return the separator with which the first row has the key's column, and that row. Raises `UsageError`."""
-        self._file.seek(0)
-        declared = SEPARATOR_LINE.fullmatch(self._file.readline(EXCERPT_CHARS))
-        headers: dict[str, Row] = {}
-        errors = []
-        for separator in declared[1] if declared else SEPARATORS:
-            try:
-                with suppress(StopIteration):
-                    headers[separator] = next(self._split_rows(separator, skips_spaces=True))
-            except UsageError as error:  # quoted names can be read only with the right separator
-                errors.append(error)
-        if not headers:
-            raise errors[0] if errors else UsageError("the input is empty; fix: begin it with the names of the columns")
-        matching = [separator for separator in headers if _match_names(_list_names(headers[separator]), key_column)]
-        if not matching:
-            header = max(headers.values(), key=lambda row: len(row.cells))
-            raise UsageError(
-                f"line {header.line_number} has no column {key_column!r}, but {_format_names(_list_names(header))};"
-                " fix: pass one of them as --key, or let the file begin with the names of the columns, without a title"
-            )
-        splitting = [separator for separator in matching if len(headers[separator].cells) > 1]
-        if len(splitting) > 1:
-            raise UsageError(
-                f"line {headers[splitting[0]].line_number} can be split at {splitting[0]!r} or at {splitting[1]!r};"
-                f" fix: add a first line that names the separator, such as sep={splitting[0]}"
-            )
-        separator = splitting[0] if splitting else matching[0]
-        return separator, headers[separator]
+    def _split_rows(self) -> Iterator[tuple[int, list[str]]]:
+        """Yield the first line and the cells of each row below the header that is not blank. Raises `UsageError`."""
+        line_number = self._header.last_line + 1
+        row_lines: list[str] = []
 
-    def _split_rows(self, separator: str, *, skips_spaces: bool) -> Iterator[Row]:
-        """Yield the rows that are not blank, from the start of the file. Raises `UsageError`."""
-        lines = _Lines(self._file)
+        def read_and_keep_lines() -> Iterator[str]:
+            for line in islice(_read_lines(self._file), self._header.last_line, None):
+                row_lines.append(line)
+                yield line
+
+        lines = read_and_keep_lines()
+        rows = csv.reader(lines, delimiter=self._header.separator, skipinitialspace=self._skips_spaces, strict=True)
         try:
-            for cells in csv.reader(lines, delimiter=separator, skipinitialspace=skips_spaces, strict=True):
-                row = lines.end_row(cells)
-                names_separator = row.line_number == 1 and SEPARATOR_LINE.fullmatch(row.text)
-                if "".join(cells).strip() and not names_separator:
-                    yield row
+            for cells in rows:
+                if "".join(cells).strip():
+                    self._warn_of_spaces(line_number, cells, "".join(row_lines))
+                    yield line_number, cells
+                line_number += len(row_lines)
+                row_lines.clear()
         except csv.Error as error:
             raise UsageError(
-                f"the row in line {lines.row_line_number} has a wrong quote ({error}); fix: put the whole cell in"
-                ' quotes, and write "" for a quote inside it'
+                f"the row in line {line_number} has a wrong quote ({error}); fix: put the whole cell in quotes, and"
+                ' write "" for a quote inside it'
             ) from None
 
-    def _check_cell_count(self, row: Row, first_row: Row) -> None:
-        """Raise `UsageError` unless the row has one cell for each column, and as many empty ones as `first_row`.
+    def _explain_cell_count(self, line_number: int, cells: list[str]) -> str:
+        """Return the error for a row that is unlike the header, or unlike the first row.
 
         If only some rows end in a separator, those may have an unquoted separator in a cell, which moves the others.
         """
-        column_count = len(self._names)
-        fits_header = len(row.cells) >= column_count and not "".join(row.cells[column_count:]).strip()
-        if fits_header and len(row.cells) == len(first_row.cells):
-            return
-        if len(row.cells) < column_count:
-            fix = f"add a {self._separator!r} for each empty cell, or remove the line if it is no row"
-        elif fits_header:
-            raise UsageError(
-                f"line {row.line_number} has {format_count(len(row.cells), 'cell')}, but line {first_row.line_number}"
-                f" has {len(first_row.cells)}; fix: put a cell that contains {self._separator!r} in quotes, or end all"
-                " rows alike"
-            )
-        else:
-            fix = f"put a cell that contains {self._separator!r} in quotes, or name each column"
-        raise UsageError(
-            f"line {row.line_number} has {format_count(len(row.cells), 'cell')}, but the header names"
-            f" {format_count(column_count, 'column')}; fix: {fix}"
+        separator = self._header.separator
+        fix = f"put a cell that contains {separator!r} in quotes, or give the header and all rows as many cells"
+        if len(cells) < self._header.width:
+            fix = f"add a {separator!r} for each empty cell, or remove the line if it is no row"
+        return (
+            f"line {line_number} has {format_count(len(cells), 'cell')}, unlike the lines above it, whose header"
+            f" has {format_count(len(self._header.names), 'column')}; fix: {fix}"
         )
 
-    def _check_is_no_header(self, row: Row) -> None:
+    def _check_is_no_header(self, line_number: int, cells: list[str]) -> None:
         """Raise `UsageError` for the header of a second file, as after `cat *.csv`. One cell alone proves nothing."""
-        if len(self._names) == 1 or row.cells[1].strip() != self._names[1]:
+        names = self._header.names
+        if len(cells) == 1 or len(names) == 1 or cells[1].strip() != names[1]:
             return
-        if [cell.strip('\ufeff" ') for cell in row.cells[: len(self._names)]] == self._names:
-            raise UsageError(f"line {row.line_number} repeats the header; fix: remove it, or send each file by itself")
+        if [cell.strip('\ufeff" ') for cell in cells[: len(names)]] == names:
+            raise UsageError(f"line {line_number} repeats the header; fix: remove it, or send each file by itself")
 
-    def _warn_of_spaces(self, row: Row) -> None:
+    def _warn_of_spaces(self, line_number: int, cells: list[str], text: str) -> None:
         """Warn once of spaces around a cell without quotes: they can be text, or layout."""
-        if self._has_warned or " " not in row.text:
+        if self._has_warned or " " not in text:
             return
-        for cell in row.cells[: len(self._names)]:
-            if cell != cell.strip(" ") and '"{}"'.format(cell.replace('"', '""')) not in row.text:
+        for cell in cells[: self._header.width]:
+            if cell != cell.strip(" ") and '"{}"'.format(cell.replace('"', '""')) not in text:
                 print(
-                    f"warning: line {row.line_number} has spaces around {cell[:EXCERPT_CHARS]!r}, which are stored,"
+                    f"warning: line {line_number} has spaces around {cell[:EXCERPT_CHARS]!r}, which are stored,"
                     " too. If they are meant, put the cell in quotes.",
                     file=sys.stderr,
                 )
@@ -161,64 +153,68 @@ class CsvTable:
                 return
 
 
-class _Lines:
-    """Gives the lines of a file to `csv.reader`, from its start, and keeps those of the current row."""
+def _find_header(head: list[str], key_column: str) -> Header:
+    """Return the widest row that has the key's column, and only a title above it. Raises `UsageError`."""
+    declared = SEPARATOR_LINE.fullmatch(head[0]) if head else None
+    if declared:
+        head = ["", *head[1:]]
+    rows: list[Header] = []
+    for separator in declared[1] if declared else SEPARATORS:
+        rows += _list_possible_headers(head, separator)
+    if not rows:
+        raise UsageError("the input is empty; fix: begin it with the names of the columns")
+    headers = [row for row in rows if _match_names(row.names, key_column)]
+    if not headers:
+        widest = max(rows, key=lambda row: row.width)
+        raise UsageError(
+            f"line {widest.last_line} has no column {key_column!r}, but {_format_names(widest.names)}; fix: if these"
+            " are values, add a first line that names the columns. If they are names, pass one as --key. If they"
+            " are a title, remove it"
+        )
+    # The first line that splits decides on the separator, because a later cell may contain a list.
+    split_headers = [row for row in headers if row.width > 1]
+    first, *others = sorted(split_headers, key=lambda row: row.last_line) or headers[:1]
+    if others and others[0].last_line == first.last_line:
+        raise UsageError(
+            f"line {first.last_line} can be split at {first.separator!r} or at {others[0].separator!r}; fix: add a"
+            f" first line that names the separator, such as sep={first.separator}"
+        )
+    return max((row for row in headers if row.separator == first.separator), key=lambda row: row.width)
 
-    def __init__(self, file: TextIO) -> None:
-        self.row_line_number = 1
-        self._file = file
-        self._row_lines: list[str] = []
-        self._row_chars = 0
-        self._has_utf8_characters = False
 
-    def __iter__(self) -> Iterator[str]:
-        """Yield each line. Raises `UsageError` if it is not text, or if its row is too long."""
-        self._file.seek(0)
-        while line := self._file.readline(ROW_CHARS_MAX + 1):
-            self._check_encoding(line)
-            self._row_lines.append(line)
-            self._row_chars += len(line)
-            if self._row_chars >= ROW_CHARS_MAX:
-                raise UsageError(
-                    f"the row in line {self.row_line_number} has no end within {ROW_CHARS_MAX:,} characters; fix: close"
-                    " its quote, or write one row per line"
-                )
-            yield line
+def _list_possible_headers(head: list[str], separator: str) -> Iterator[Header]:
+    """Yield each row that fills more cells than all above it. Only then can those be a title, and not data."""
+    rows = csv.reader(head, delimiter=separator, skipinitialspace=True)
+    filled_max = 0
+    for cells in rows:
+        names = [cell.strip() for cell in cells]
+        filled_count = len(names) - names.count("")
+        if filled_count > filled_max:
+            filled_max = filled_count
+            yield Header(rows.line_num, names, separator)
 
-    def end_row(self, cells: list[str]) -> Row:
-        """Return the row that the reader has made of the lines since the last call, and begin the next one."""
-        row = Row(self.row_line_number, cells, "".join(self._row_lines))
-        self.row_line_number += len(self._row_lines)
-        self._row_lines = []
-        self._row_chars = 0
-        return row
 
-    def _check_encoding(self, line: str) -> None:
-        """Raise `UsageError` for another encoding. It is not guessed, because most bytes are valid in all of them."""
-        line_number = self.row_line_number + len(self._row_lines)
+def _read_lines(file: TextIO) -> Iterator[str]:
+    """Yield each line. Raises `UsageError` for another encoding, which is not guessed: most bytes are valid in all."""
+    file.seek(0)
+    has_utf8_characters = False
+    for number, line in enumerate(iter(lambda: file.readline(TEXT_CHARS_MAX), ""), 1):
+        if len(line) == TEXT_CHARS_MAX:
+            raise UsageError(f"line {number} has no end within {len(line):,} characters; fix: write one row per line")
         if "\0" in line:
             raise UsageError(
-                f"line {line_number} has zero bytes; fix: remove them, or name the encoding, as in --encoding utf-16-le"
+                f"line {number} has zero bytes; fix: remove them, or name the encoding, as in --encoding utf-16-le"
             )
-        if line.isascii():
-            return
-        if not UNDECODED_BYTE.search(line):
-            self._has_utf8_characters = True
-        elif self._has_utf8_characters:
-            raise UsageError(f"line {line_number} is not UTF-8, but earlier lines are; fix: save all lines as UTF-8")
-        else:
-            raise UsageError(
-                f"line {line_number} is not UTF-8; fix: save the file as UTF-8, or name its encoding, as in --encoding"
-                " windows-1252 for Excel in Western Europe and America"
-            )
-
-
-def _list_names(header: Row) -> list[str]:
-    """Return the names of the columns, without spaces around them. Separators at the end begin no column."""
-    names = [cell.strip() for cell in header.cells]
-    while not names[-1]:
-        names.pop()
-    return names
+        if not line.isascii():
+            if UNDECODED_BYTE.search(line):
+                if has_utf8_characters:
+                    raise UsageError(f"line {number} is not UTF-8, but earlier lines are; fix: save all lines as UTF-8")
+                raise UsageError(
+                    f"line {number} is not UTF-8; fix: save the file as UTF-8, or name its encoding, as in --encoding"
+                    " windows-1252 for Excel in Western Europe and America"
+                )
+            has_utf8_characters = True
+        yield line
 
 
 def _match_names(names: list[str], column: str) -> list[str]:
@@ -230,5 +226,5 @@ def _match_names(names: list[str], column: str) -> list[str]:
 
 
 def _format_names(names: list[str]) -> str:
-    text = ", ".join(repr(name) for name in names)
+    text = ", ".join(repr(name) for name in names if name)
     return text if len(text) <= EXCERPT_CHARS else f"{text[:EXCERPT_CHARS]}…"

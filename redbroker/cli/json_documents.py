@@ -58,4 +58,4 @@ class JsonSplitter:
     def require_closed(self) -> None:
         """Raise ValueError if a pretty-printed object has begun, and its closing brace has not been read."""
         if self.open_line_number:
-            raise ValueError("the object that begins here has no end; fix: jq -c . FILE")
+            raise ValueError("the object that begins here has no end; fix: indent its closing brace like this line")

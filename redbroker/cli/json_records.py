@@ -1,8 +1,8 @@
-"""Reads a record from a line of JSON: of `redbroker consume --format json`, and of other tools that export records."""
+"""Reads a record from a JSON object: an event, or a record as `redbroker consume` and other tools export it."""
 
 import json
 from base64 import b64decode
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -14,18 +14,35 @@ from redbroker.wire.records import NO_TIMESTAMP, Record
 Headers = list[tuple[str, bytes | None]]
 
 FIELDS = ("value", "key", "headers", "partition", "timestamp")
-WHOLE_OBJECT_FIX = 'To store each object as a value: jq -c "{value: .}" FILE'
+EXPORT_FIELDS = ("topic", "offset", "broker", "tstype", "decoded_key", "decoded_value")
+"""What `consume` and kcat say about a record, besides its content."""
+EVENT_FIX = "to store whole objects, replace --json by --key FIELD, or leave it out if they have no key"
 FIELD_ALIASES = {"payload": "value", "content": "value", "ts": "timestamp"}
 """Other names of fields: those of kcat and of Kafka UI."""
 UTF_16_FIX = "iconv -f UTF-16LE -t UTF-8 FILE"
 EXCERPT_CHARS = 20
 
 
-def parse_record(line: bytes, headers: Headers, default_partition: int | None) -> tuple[int | None, Record]:
+def parse_event(line: bytes, key_field: str, headers: Headers) -> Record:
+    """Return a record whose value is this JSON object, and whose key is one of its fields. Raises ValueError."""
+    fields = _parse(line)
+    if not isinstance(fields, dict) or key_field not in fields:
+        raise ValueError(f"expected an object with the field {key_field!r}; fix: add it, or pass another as --key")
+    key = fields[key_field]
+    if not isinstance(key, str | int):  # orjson may have rounded it
+        key = _parse_exactly(line)[key_field]
+    value = orjson.dumps(_parse_exactly(line)) if b"\n" in line else line
+    return Record(offset=0, timestamp=NO_TIMESTAMP, key=_to_bytes(key), value=value, headers=headers)
+
+
+def parse_record(
+    line: bytes, headers: Headers, default_partition: int | None, warn: Callable[[str], None]
+) -> tuple[int | None, Record]:
     """Parse a JSON object, and return its partition and its record. Raises ValueError or TypeError.
 
     The record gets `headers`, followed by the headers in the object. An object with a field `offset` counts as exported
     from a topic. It may also use the field names of other tools, such as kcat's `payload`, and their forms of bytes.
+    Each tool adds fields of its own, so those go to `warn`. In other objects, an unknown field is an error.
     """
     fields = _parse(line)
     # Keys, values and headers must be stored exactly, but orjson rounds long numbers and drops repeated names. If
@@ -36,9 +53,12 @@ def parse_record(line: bytes, headers: Headers, default_partition: int | None) -
         fields = _rename_fields(fields)
         exact_fields = _rename_fields(exact_fields)
     if not isinstance(fields, dict) or "value" not in fields:
-        raise ValueError(
-            'expected an object with "value"; fix: jq -c "{value: .}" FILE, or for an array, ".[] | {value: .}"'
-        )
+        raise ValueError(f'expected an object with "value"; fix: {EVENT_FIX}')
+    for name in fields:
+        if name not in FIELDS and not is_exported:
+            raise ValueError(f"{name!r} would be lost, as a record has only {', '.join(FIELDS)}; fix: {EVENT_FIX}")
+        if name not in FIELDS and name not in EXPORT_FIELDS:
+            warn(f"the field {name!r}, which is not stored. If it is content: {EVENT_FIX}")
     time_ms = fields.get("timestamp")
     # An exported integer is in milliseconds already. Any other timestamp can have another unit, or be a string.
     if not (is_exported and isinstance(time_ms, int)):
@@ -51,17 +71,6 @@ def parse_record(line: bytes, headers: Headers, default_partition: int | None) -
     if partition is not None:
         partition = _parse_integer("partition", partition)
     return partition, Record(offset=0, timestamp=time_ms, key=key, value=value, headers=headers + line_headers)
-
-
-def list_unused_fields(line: bytes) -> list[str]:
-    """Return the quoted names of the fields of a JSON object that are not stored in a record.
-
-    The list is empty for an object with a field `offset`. It was exported from a topic, so extra fields are expected.
-    """
-    names = _parse(line)
-    if "offset" in map(str.lower, names):
-        return []
-    return [repr(name) for name in names if name not in (*FIELDS, "topic")]
 
 
 def split_array(line: bytes) -> list[bytes]:
@@ -106,6 +115,8 @@ def _rename_fields(fields: dict[str, Any]) -> dict[str, Any]:
     Headers in the form `{name: [value, …]}` become one `[name, value]` pair for each value.
     """
     renamed = {FIELD_ALIASES.get(name.lower(), name.lower()): value for name, value in fields.items()}
+    if len(renamed) < len(fields):
+        raise ValueError(f"it has two names for the same field; fix: {EVENT_FIX}")
     headers = renamed.get("headers")
     if isinstance(headers, dict) and all(isinstance(values, list) for values in headers.values()):
         renamed["headers"] = []
@@ -191,7 +202,9 @@ def _explain_error(line: bytes, error: orjson.JSONDecodeError) -> str:
         return "its lines end as on old Macs; fix: tr '\\r' '\\n' < FILE"
     rest = error.doc[error.pos :]
     if not rest:
-        return "the JSON continues in the next line; fix: jq -c . FILE"
+        return "the JSON continues in the next line; fix: write each object on one line"
+    if not line.startswith((b"{", b"[")):
+        return "it is no JSON object; fix: if the file is CSV, use --csv --key COLUMN"
     if rest.lstrip("-").startswith(("NaN", "Infinity")):
         invalid_number = rest.split(",")[0].rstrip("}] ")
         return f"{invalid_number} is not JSON; fix: use null or a string"

@@ -29,35 +29,37 @@ async def read_line_chunks(
 ) -> AsyncIterator[list[bytes]]:
     """Yield lists of complete lines from a file descriptor, as soon as they arrive.
 
-    `advance` is called with the number of bytes of each read, for a progress bar.
+    A blank line waits for the next other line, so those at the end are left out. `advance` is called with the number
+    of bytes of each read, for a progress bar.
 
     Raises `UsageError` for a line that is too long, before it is read to its end. If the lines have a `separator`
     between key and value, also raises it for an input whose lines all end in only a CR.
     """
     line_number = 1
-    unfinished_line = bytearray()
+    pending = b""  # blank lines, and the start of a line
     async for chunk in read_utf8_chunks(descriptor, advance):
-        complete_lines, newline, tail = chunk.rpartition(b"\n")
-        if newline:
-            lines = bytes(unfinished_line + complete_lines).split(b"\n")
+        pending += chunk
+        complete_lines, _, _ = pending.rpartition(b"\n")
+        if text_bytes := len(complete_lines.rstrip()):
+            end = pending.index(b"\n", text_bytes)
+            lines = pending[:end].split(b"\n")
+            pending = pending[end + 1 :]
             line_number += len(lines)
             yield lines
-            unfinished_line = bytearray()
-        unfinished_line += tail
-        if len(unfinished_line) > line_bytes_max:
+        if len(pending) > line_bytes_max:
             fix = "one record per line"
-            if b"\r" in unfinished_line[:-1]:  # a CR at the very end can be the first half of a CRLF
+            if b"\r" in pending[:-1]:  # a CR at the very end can be the first half of a CRLF
                 fix += f" (if they end in CR: {CR_FIX})"
             raise UsageError(
                 f"line {line_number} has more than {line_bytes_max:,} bytes, and the topic does not accept such"
                 f" records; fix: write {fix}, or raise max.message.bytes with `redbroker topic config`"
             )
-    if separator and line_number == 1 and unfinished_line.endswith(b"\r"):
-        _, _, after_first_cr = unfinished_line.partition(b"\r")
+    if separator and line_number == 1 and pending.endswith(b"\r"):
+        _, _, after_first_cr = pending.partition(b"\r")
         if separator in after_first_cr:
             raise UsageError(f"the lines end in CR, so they would be one record; fix: {CR_FIX}, or use --json")
-    if unfinished_line:
-        yield [bytes(unfinished_line)]
+    if pending.strip():
+        yield pending.split(b"\n")
 
 
 async def read_utf8_chunks(
@@ -76,13 +78,17 @@ async def read_utf8_chunks(
     encoding = BYTE_ORDER_MARKS.get(mark, encoding)
     decoder = None if encoding == "utf-8" else codecs.getincrementaldecoder(encoding)()
     content = chunk[len(mark) :]
-    while chunk:
-        advance(len(chunk))
-        yield _convert_to_utf8(decoder, encoding, content) if decoder else content
-        chunk = await _read_chunk(descriptor)
-        content = chunk
-    if decoder:
-        _convert_to_utf8(decoder, encoding, b"", final=True)  # raises if the input ends within a character
+    try:
+        while chunk:
+            advance(len(chunk))
+            yield decoder.decode(content).encode() if decoder else content
+            chunk = await _read_chunk(descriptor)
+            content = chunk
+        if decoder:
+            decoder.decode(b"", final=True)  # raises if the input ends within a character
+    except UnicodeError as error:
+        name = "UTF-16" if encoding.startswith("utf-16") else encoding
+        raise UsageError(f"the input begins as {name}, but is not: {error}; fix: convert it to UTF-8") from None
 
 
 async def _read_first_chunk(descriptor: int) -> bytes:
@@ -96,17 +102,6 @@ async def _read_first_chunk(descriptor: int) -> bytes:
             break
         chunk += next_chunk
     return chunk
-
-
-def _convert_to_utf8(
-    decoder: codecs.IncrementalDecoder, encoding: str, content: bytes, *, final: bool = False
-) -> bytes:
-    """Convert the next chunk of the input to UTF-8. Raises `UsageError` if it is not valid."""
-    try:
-        return decoder.decode(content, final).encode()
-    except UnicodeError as error:
-        name = "UTF-16" if encoding.startswith("utf-16") else encoding
-        raise UsageError(f"the input begins as {name}, but is not: {error}; fix: convert it to UTF-8") from None
 
 
 async def _read_chunk(descriptor: int) -> bytes:

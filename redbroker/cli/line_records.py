@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls
 from redbroker.cli.json_documents import JsonSplitter
-from redbroker.cli.json_records import FIELDS, UTF_16_FIX, WHOLE_OBJECT_FIX, list_unused_fields, parse_record
+from redbroker.cli.json_records import UTF_16_FIX, parse_event, parse_record
 from redbroker.cli.line_input import CR_FIX
 from redbroker.wire.records import NO_TIMESTAMP, Record
 
@@ -25,7 +25,8 @@ CONSOLE_CONSUMER_PREFIX = re.compile(rb"((Create|LogAppend)Time|Partition|Offset
 class LineParser:
     """Converts input lines to records, each with its partition if it names one.
 
-    `separator` is between the key and the value of a line. Without it, the whole line is the value.
+    `separator` is between the key and the value of a line. Without it, the whole line is the value. With `json`,
+    each object is a record, or with `key_field`, the value of one.
 
     A key or value that equals `null_marker` is missing. With b"", none is. With None, the user has not chosen, so
     `NULL` is ambiguous: it is rejected in lines with a key, and gets a warning in others.
@@ -39,21 +40,21 @@ class LineParser:
         headers: list[tuple[str, bytes | None]],
         partition: int | None,
         null_marker: bytes | None = None,
+        key_field: str | None = None,
     ) -> None:
         self.separator = separator
         self.json = json
         self.headers = headers
         self.partition = partition
         self.null_marker = null_marker
-        self._has_warned = False
+        self.key_field = key_field
+        self._warnings: set[str] = set()
         self.restart()
 
     def restart(self) -> None:
         """Expect the first line of the input next. A warning that was printed is not repeated."""
         self.line_number = 0
         self._json_splitter = JsonSplitter()
-        self._has_json_record = False
-        self._first_blank_line: int | None = None  # only the end of the input may have blank lines
 
     def parse(self, lines: list[bytes]) -> Iterator[tuple[int | None, Record]]:
         """Convert the next lines of the input, and yield (partition, record) pairs. None means any partition.
@@ -67,17 +68,15 @@ class LineParser:
                 yield from self._parse_json_line(line)
                 continue
             line = line.removesuffix(b"\r")
-            if self.line_number == 1 or b"\r" in line:
-                self._check_control_characters(line)
+            if self.line_number == 1 and b"\0" in line:
+                self._warn_once(f"zero bytes, which are stored, too. If it is UTF-16 text: {UTF_16_FIX}")
+            if b"\r" in line:
+                self._warn_once(f"a CR, which is stored, too. If it ends a line: {CR_FIX}")
             key: bytes | None = None
             value: bytes | None = line
             if self.separator is None and line == NULL and self.null_marker is None:
                 self._warn_once("NULL, which is stored as text. If the value is missing, add --null-marker NULL")
             if self.separator is not None:
-                # A blank line is skipped. It becomes an error only if another record follows it.
-                if self.separator not in line and not line.strip():
-                    self._first_blank_line = self._first_blank_line or self.line_number
-                    continue
                 key, value = self._split_key_and_value(line, self.separator)
             if self.null_marker:
                 if key == self.null_marker:
@@ -98,45 +97,32 @@ class LineParser:
         except ValueError as error:
             raise UsageError(f"line {self.next_record_line} is not a record: {error}") from None
 
-    def _check_control_characters(self, line: bytes) -> None:
-        """Warn of a CR, and of zero bytes in the first line."""
-        if self.line_number == 1 and b"\0" in line:
-            self._warn_once(f"zero bytes, which are stored, too. If it is UTF-16 text: {UTF_16_FIX}")
-        if b"\r" in line:
-            self._warn_once(f"a CR, which is stored, too. If it ends a line: {CR_FIX}")
-
     def _parse_json_line(self, line: bytes) -> Iterator[tuple[int | None, Record]]:
         """Yield the partition and the record of each JSON object that ends in this line. Raises `UsageError`."""
         first_line = self._json_splitter.open_line_number or self.line_number
         try:
             for document in self._json_splitter.feed(line, self.line_number):
-                partition, record = parse_record(document, self.headers, self.partition)
-                if not self._has_json_record:  # look for unused fields only in the first record
-                    self._warn_of_unused_fields(document)
-                self._has_json_record = True
+                partition = self.partition
+                if self.key_field is None:
+                    partition, record = parse_record(document, self.headers, partition, self._warn_once)
+                else:
+                    record = parse_event(document, self.key_field, self.headers)
                 yield partition, record._replace(offset=first_line)
         except (ValueError, TypeError) as error:
             raise UsageError(f"line {first_line} is not a record: {error}") from None
 
-    def _warn_of_unused_fields(self, document: bytes) -> None:
-        if names := list_unused_fields(document):
-            self._warn_once(
-                f"{', '.join(names)}, not stored: a record has only {', '.join(FIELDS)}. {WHOLE_OBJECT_FIX}"
-            )
-
     def _split_key_and_value(self, line: bytes, separator: bytes) -> tuple[bytes, bytes]:
         """Return the key and the value of a line, split at the first separator.
 
-        Raises `UsageError` if there is none, or if the record would hardly be what the user means: after a blank line,
-        with the output of kafka-console-consumer, with a separator inside quotes, or with an ambiguous `NULL`.
+        Raises `UsageError` if there is none, or if the record would hardly be what the user means: with the output of
+        kafka-console-consumer, with a separator inside quotes, or with an ambiguous `NULL`.
         """
-        if self._first_blank_line:
-            raise UsageError(
-                f"line {self._first_blank_line} is empty; fix: remove it, or send values with line breaks by --json"
-            )
         key, has_separator, value = line.removeprefix(codecs.BOM_UTF8).partition(separator)
         if not has_separator:
-            raise UsageError(f"line {self.line_number} has no key separator {separator.decode()!r}")
+            problem = f"has no key separator {separator.decode()!r}" if line.strip() else "is empty"
+            raise UsageError(
+                f"line {self.line_number} {problem}; fix: correct it, or send values with line breaks by --json"
+            )
         if self.line_number == 1 and CONSOLE_CONSUMER_PREFIX.fullmatch(key):
             raise UsageError(
                 f"line 1 begins with {key.decode()}, which is no key: kafka-console-consumer adds it; fix: let it print"
@@ -164,7 +150,7 @@ class LineParser:
         return key, value
 
     def _warn_once(self, problem: str) -> None:
-        """Print that the current line has this problem, unless any warning was printed before."""
-        if not self._has_warned:
+        """Print that the current line has this problem, unless an earlier line has had it."""
+        if problem not in self._warnings:
             print(f"warning: line {self.line_number} has {escape_controls(problem)}.", file=sys.stderr)
-        self._has_warned = True
+        self._warnings.add(problem)

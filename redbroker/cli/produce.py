@@ -72,14 +72,19 @@ def command(
     json: Annotated[
         bool,
         typer.Option(
-            "--json", "-J", help="The input has JSON objects: value; optional key, headers, partition, timestamp."
+            "--json", "-J", help="Each JSON object is a record: value; optional key, headers, partition, timestamp."
         ),
     ] = False,
     csv: Annotated[
         bool, typer.Option("--csv", help="The input is CSV with a header. Each row becomes a JSON object of strings.")
     ] = False,
-    key_column: Annotated[
-        str | None, typer.Option("--key", metavar="COLUMN", help="With --csv: the column that has the key.")
+    key_field: Annotated[
+        str | None,
+        typer.Option(
+            "--key",
+            metavar="FIELD",
+            help="Store each JSON object whole, with this field as its key. With --csv: the column that has the key.",
+        ),
     ] = None,
     encoding: Annotated[
         str | None,
@@ -105,12 +110,12 @@ def command(
         raise UsageError("--key-separator takes at least one character")
     if csv and (json or key_separator or null_marker):
         raise UsageError("--csv cannot be combined with --json, --key-separator or --null-marker; fix: remove those")
-    if csv and key_column is None:
+    if csv and not key_field:
         raise UsageError("--csv needs the column that has the key of each record; fix: add --key COLUMN")
-    if not csv and (key_column is not None or encoding is not None):
-        raise UsageError(
-            "--key and --encoding are for CSV; fix: add --csv, or for lines with a key, use --key-separator"
-        )
+    if not csv and encoding is not None:
+        raise UsageError("--encoding is for CSV; fix: add --csv, or convert the input to UTF-8")
+    if key_field is not None and (key_separator or null_marker):
+        raise UsageError("--key cannot be combined with --key-separator or --null-marker; fix: remove those")
     input_encoding = _find_encoding(encoding or "utf-8")
     if json and (key_separator or null_marker):
         print("warning: --json ignores --key-separator and --null-marker: JSON has keys, and null.", file=sys.stderr)
@@ -128,7 +133,14 @@ def command(
         from redbroker.cli.line_records import LineParser
         from redbroker.cli.produce_input import LineInput
 
-        parser = LineParser(separator=separator, json=json, headers=headers, partition=partition, null_marker=marker)
+        parser = LineParser(
+            separator=separator,
+            json=json or key_field is not None,
+            headers=headers,
+            partition=partition,
+            null_marker=marker,
+            key_field=key_field,
+        )
         total = file.stat().st_size if file else None
         return await produce(LineInput(descriptor, parser), total=total, unit="bytes")
 
@@ -140,7 +152,9 @@ def command(
 
         with TemporaryFile("w+", encoding="utf-8", errors="surrogateescape", newline="") as copy:
             await copy_as_utf8(descriptor, copy, input_encoding)
-            return await produce(CsvInput(CsvTable(copy, key_column), headers, partition), total=None, unit="records")
+            table = CsvTable(copy, key_column)
+            print(table.describe_header(), file=sys.stderr)
+            return await produce(CsvInput(table, headers, partition), total=None, unit="records")
 
     async def produce(source: Input, *, total: int | None, unit: str) -> int:
         async with open_producer(settings, acks, codec) as (cluster, producer):
@@ -157,7 +171,7 @@ def command(
     started_s = time.monotonic()
     with file.open("rb", buffering=0) if file else sys.stdin.buffer as stream:
         descriptor = stream.fileno()
-        count = run(produce_lines(descriptor) if key_column is None else produce_rows(descriptor, key_column))
+        count = run(produce_rows(descriptor, key_field) if csv and key_field else produce_lines(descriptor))
     if output is Format.JSON:
         print_json({"topic": name, "records": count, "seconds": round(time.monotonic() - started_s, 3)})
     elif sys.stderr.isatty():

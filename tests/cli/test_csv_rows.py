@@ -1,5 +1,6 @@
 """CSV files as people save them give the same rows, or an error that names the line and the fix."""
 
+import csv
 import io
 import re
 
@@ -38,6 +39,10 @@ def read(content: str | bytes) -> list[dict[str, str]]:
         pytest.param(TABLE.replace("$", "~$").replace("~$", "$", 1), id="the rows end in a separator"),
         pytest.param(TABLE.replace("faa~name~alt", '"faa"~"name"~"alt"'), id="quoted header"),
         pytest.param(TABLE.replace("faa~name~alt", " faa ~name ~alt "), id="spaces around names"),
+        pytest.param('Airports, by "faa"$"Source": FAA$$' + TABLE, id="title"),
+        pytest.param("FAA~~$Exported~2030-01-02~$~~$" + TABLE, id="title from a spreadsheet"),
+        pytest.param("faa~2030~$" + TABLE, id="the title has the name of the key"),
+        pytest.param(TABLE.replace("~", "~~"), id="empty columns"),
     ],
 )
 def test_each_form_gives_the_same_rows(
@@ -68,6 +73,39 @@ def test_the_index_of_a_data_frame_needs_no_name() -> None:
     assert read(",faa\n0,ZRH\n") == [{"": "0", "faa": "ZRH"}]
 
 
+def test_an_unnamed_last_column_is_stored_where_it_is_filled() -> None:
+    assert read("faa,,name,\nJFK,,a,\nZRH,,b,new\n") == [
+        {"faa": "JFK", "name": "a"},
+        {"faa": "ZRH", "name": "b", "": "new"},
+    ]
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "faa,count\nZRH,1\nfaa,2\n",
+        ",faa,count\n0,faa,2\n",
+        "faa,tags\nZRH,a|faa|b|c\nJFK,d\n",
+        "faa,2029,2030\nZRH,1,2\n",
+    ],
+)
+def test_a_first_row_with_the_key_stays_the_header(content: str) -> None:
+    assert read(content) == list(csv.DictReader(io.StringIO(content)))
+
+
+@pytest.mark.parametrize(
+    ("key_column", "reason"),
+    [
+        ("id", "line 1 has no column 'id', but '1', 'tea'; fix: if these are values, add a first line"),
+        ("cups", "line 1 has no column 'cups'"),
+        ("1", "'1' in line 1 looks like a value, and that row would be lost"),
+    ],
+)
+def test_a_file_without_a_header_is_rejected(key_column: str, reason: str) -> None:
+    with pytest.raises(UsageError, match=reason):
+        open_table("1,tea\n2,cups\n3,pots\n", key_column)
+
+
 def test_spaces_that_may_be_text_are_kept(capsys: pytest.CaptureFixture[str]) -> None:
     assert read('faa, name\nZRH, " a ""b"" "\n') == [{"faa": "ZRH", "name": ' a "b" '}]
     assert capsys.readouterr().err == ""
@@ -82,15 +120,18 @@ def test_spaces_that_may_be_text_are_kept(capsys: pytest.CaptureFixture[str]) ->
     ("content", "reason"),
     [
         (b"\n", "the input is empty"),
-        (b"Airports\nfaa,name\n", "line 1 has no column 'faa', but 'Airports'"),
+        (b"Airports\ncode,name\n", "line 2 has no column 'faa', but 'code', 'name'"),
+        (b"faa,,,name\nZRH,a,,b\nJFK,,c,d\n", "line 3 fills a second column without a name"),
         (b"code;name\n", "line 1 has no column 'faa', but 'code', 'name'"),
         (b"Faa,FAA\n", "line 1 has the columns 'Faa', 'FAA'"),
         (b"faa,a,a \n", "line 1 has 2 columns named 'a'"),
         (b"a,faa,b;faa\n", "line 1 can be split at ',' or at ';'"),
-        (b'faa,name\nJFK,"New\nYork"\nZRH,Zurich,CH\n', "line 4 has 3 cells, but the header names 2 columns"),
-        (b"faa,name,\nZRH,Zurich,CH\n", "line 2 has 3 cells, but the header names 2 columns"),
-        (b"faa,name,tz\nJFK,NY,\nZRH,Zurich,CH,\n", "line 3 has 4 cells, but line 2 has 3"),
-        (b"faa,name\nZRH,Zurich\n(1 row)\n", "line 3 has 1 cell, but the header names 2 columns"),
+        (b'faa,name\nJFK,"New\nYork"\nZRH,Zurich,CH\n', "line 4 has 3 cells, .* header has 2 columns"),
+        (b"faa,name\nZRH,Zurich,CH\n", "line 2 has 3 cells"),
+        (b"faa,name,\nJFK,NY\nZRH,Zurich,CH\n", "line 3 has 3 cells"),
+        (b"faa,name,\nJFK,NY,\nZRH,Zurich,CH,\n", "line 3 has 4 cells"),
+        (b"faa,name,tz\nJFK,NY,\nZRH,Zurich,CH,\n", "line 3 has 4 cells, unlike the lines above it"),
+        (b"faa,name\nZRH,Zurich\n(1 row)\n", "line 3 has 1 cell, .* header has 2 columns; fix: add a"),
         (b'faa,name\nZRH,"Zurich\nJFK,NY\n', "the row in line 2 has a wrong quote"),
         (b'faa,name\nZRH,"a \\"b\\""\n', "the row in line 2 has a wrong quote"),
         (b"faa,name\nZRH,a\n\xef\xbb\xbffaa,name\n", "line 3 repeats the header"),
@@ -107,7 +148,9 @@ def test_a_wrong_table_is_rejected_with_its_line_and_a_fix(content: bytes, reaso
 
 def test_an_open_quote_is_not_read_to_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(read(f"faa\n{'x' * 200_000}\n")[0]["faa"]) == 200_000  # above the default limit of the module csv
-    table = open_table('faa,name\nZRH,"a\n' + "JFK,b\n" * 100)
-    monkeypatch.setattr(csv_rows, "ROW_CHARS_MAX", 100)
-    with pytest.raises(UsageError, match="the row in line 2 has no end within 100 characters"):
+    monkeypatch.setattr(csv_rows, "TEXT_CHARS_MAX", 1_000)
+    with pytest.raises(UsageError, match="line 2 has no end within 1,000 characters"):
+        read("faa\n" + "x," * 1_000)
+    table = open_table('faa,name\nZRH,"a\n' + "JFK,b\n" * 1_000)
+    with pytest.raises(UsageError, match=r"the row in line 2 has a wrong quote .field larger than field limit"):
         list(table.read_rows())

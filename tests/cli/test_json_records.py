@@ -13,7 +13,7 @@ NOON = 1_769_860_800_000
 
 
 def read(given: Any) -> tuple[int | None, Record]:
-    return parse_record(given if isinstance(given, bytes) else json.dumps(given).encode(), [], None)
+    return parse_record(given if isinstance(given, bytes) else json.dumps(given).encode(), [], None, pytest.fail)
 
 
 def test_the_json_of_consume_gives_the_same_record() -> None:
@@ -117,7 +117,7 @@ def test_a_value_keeps_its_digits_and_names(value: bytes, stored: bytes | None) 
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (b"{", "jq -c"),
+        (b"{", "fix: write each object on one line"),
         (b'{"value": NaN}', "NaN is not JSON; fix: use null"),
         (b"{'value': 1}", ": 'value'"),
         (b'{"value": 1, "value": 2}', "same field twice"),
@@ -130,7 +130,11 @@ def test_a_value_keeps_its_digits_and_names(value: bytes, stored: bytes | None) 
         (b'{"value": 1, "partition": "p1"}', "not a whole number"),
         (b'{"value": 1, "headers": "a=1"}', "expected headers as"),
         (b'{"value": 1, "headers": [{"name": "a", "value": "MQ=="}]}', "expected headers as"),
-        (b'{"schema": {}, "payload": {}}', 'expected an object with "value"; fix: jq -c "{value: .}" FILE'),
+        (b'{"schema": {}, "payload": {}}', 'expected an object with "value"; fix: .* --key FIELD'),
+        (b'{"value": 1, "id": 2}', "'id' would be lost"),
+        (b'{"value": 1, "topic": "t"}', "'topic' would be lost"),
+        (b'{"offset": 1, "payload": 2, "content": 3}', "two names for the same field"),
+        (b"id,name", "use --csv --key COLUMN"),
     ],
 )
 def test_the_reason_names_the_cause(line: bytes, reason: str) -> None:

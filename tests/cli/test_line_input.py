@@ -55,6 +55,13 @@ async def test_all_encodings_give_the_same_lines(mark: bytes, encoding: str, ste
         assert await read(mark + text.encode(encoding), step=step) == TEXT.encode().splitlines()
 
 
+@pytest.mark.parametrize("step", [1, 1 << 16])
+@pytest.mark.parametrize("end", [b"", b"\n", b"\n\n\n", b"\n\r\n", b"\n \n\t"])
+async def test_blank_lines_are_left_out_only_at_the_end(end: bytes, step: int) -> None:
+    log = b"\nstarted\n\n \r\n\r\nstopped "
+    assert await read(log + end, step=step) == log.split(b"\n")
+
+
 async def test_binary_lines_stay_as_they_are() -> None:
     assert await read(b"\xef\xbb\n\xfe\x00\n") == [b"\xef\xbb", b"\xfe\x00"]
     assert await read(b"\xff") == [b"\xff"]

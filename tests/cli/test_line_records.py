@@ -6,6 +6,7 @@ import pytest
 
 from redbroker.base.errors import UsageError
 from redbroker.cli.line_records import LineParser
+from redbroker.wire.records import Record
 
 
 def lines(*, key: bytes | None = None, json: bool = False, partition: int | None = None) -> LineParser:
@@ -38,7 +39,7 @@ def test_an_ambiguous_line_is_rejected(text: bytes, reason: str) -> None:
 
 
 def test_files_of_windows_and_of_editors_are_the_same_records() -> None:
-    for text in (b"a:1\nb:2", b"a:1\r\nb:2\r\n", b"a:1\nb:2\n\n \n", b"\xef\xbb\xbfa:1\n\xef\xbb\xbfb:2"):
+    for text in (b"a:1\nb:2", b"a:1\r\nb:2\r", b"\xef\xbb\xbfa:1\n\xef\xbb\xbfb:2"):
         found = [(record.key, record.value) for _, record in lines(key=b":").parse(text.split(b"\n"))]
         assert found == [(b"a", b"1"), (b"b", b"2")]
 
@@ -60,10 +61,40 @@ def test_text_that_is_probably_wrong_is_reported_once(capsys: pytest.CaptureFixt
         assert capsys.readouterr().err.count("warning: line 2 has a CR") == 1
     assert list(lines(key=b":").parse([b'"a":"JSON"']))
     assert capsys.readouterr().err == ""
-    list(lines(json=True).parse([b'{"value": 1, "Key": 2, "id": 3}', b'{"value": 1, "more": 2}']))
-    assert capsys.readouterr().err.count("warning: line 1 has 'Key', 'id', not stored") == 1
-    list(lines(json=True).parse([b'{"value": 1, "topic": "t", "offset": 3, "keySize": 1}', b'{"value": 1, "x": 2}']))
-    assert capsys.readouterr().err == ""
+
+
+def test_no_field_is_dropped_in_silence(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(UsageError, match="line 2 is not a record: 'id' would be lost"):
+        list(lines(json=True).parse([b'{"value": 1}', b'{"value": 1, "id": 2}']))
+    exported = [b'{"value": 1, "offset": 3, "%b": 1}' % name for name in (b"topic", b"size", b"size", b"epoch")]
+    assert len(list(lines(json=True).parse(exported))) == 4
+    assert [warning.split(",")[0] for warning in capsys.readouterr().err.splitlines()] == [
+        "warning: line 2 has the field 'size'",
+        "warning: line 4 has the field 'epoch'",
+    ]
+
+
+def parse_events(text: str) -> list[Record]:
+    parser = LineParser(separator=None, json=True, headers=[], partition=None, key_field="id")
+    return [record for _, record in parser.parse(text.encode().split(b"\n"))]
+
+
+@pytest.mark.parametrize("layout", ["lines", "array", "indented"])
+def test_an_event_is_stored_whole_with_a_field_as_its_key(layout: str) -> None:
+    ids = [1_790_000_000_000_000_001, 2**70 + 1, "007", "Zoë", None]
+    events = [{"id": event_id, "value": {"base64": "?"}, "offset": 2**70 + 3} for event_id in ids]
+    text = json.dumps(events, indent=2 if layout == "indented" else None)
+    if layout == "lines":
+        text = "\r\n\r\n".join(map(json.dumps, events))
+    records = parse_events(text)
+    assert [json.loads(record.value or b"") for record in records] == events
+    assert [record.key for record in records] == [event_id and str(event_id).encode() for event_id in ids]
+    assert not any(b"\n" in (record.value or b"") for record in records)
+
+
+def test_an_event_without_the_key_is_rejected() -> None:
+    with pytest.raises(UsageError, match="line 2 is not a record: expected an object with the field 'id'"):
+        parse_events('{"id": 1}\n{"ID": 2}')
 
 
 def test_a_marker_stands_for_a_missing_key_or_value() -> None:

@@ -253,7 +253,10 @@ def test_an_open_pipe_creates_its_topic_with_the_first_line() -> None:
 def test_a_row_becomes_an_object_of_strings(tmp_path: Path, encoding: str, words: list[str]) -> None:
     (file := tmp_path / "rows").write_bytes("ID;Preis €;Note\r\n007;1,50;NULL\r\n".encode(encoding))
     result = command("produce", "rows", "--csv", "--key", "id", *words, "-p", "2", "-H", "a=b", "--file", str(file))
-    assert result.err == "created rows with 4 partitions\n"
+    assert result.err.splitlines() == [
+        "rows begin below the header in line 1: 'ID', 'Preis €', 'Note'",
+        "created rows with 4 partitions",
+    ]
     assert (
         command("consume", "rows", "-f", "%p %h %k %s").out == '2 a=b 007 {"ID":"007","Preis €":"1,50","Note":"NULL"}'
     )
@@ -272,7 +275,7 @@ def test_a_wrong_last_row_in_a_pipe_sends_nothing(last_row: str, reason: str) ->
     assert as_json("topic", "list") == []
     command("topic", "create", "rows", "-p", "1")
     assert reason in produce_from_pipe((table + last_row).encode(), *words).stderr.decode()
-    assert produce_from_pipe(table.encode(), *words).stderr == b""
+    assert produce_from_pipe(table.encode(), *words).returncode == 0
     assert [json.loads(line) for line in command("consume", "rows").lines] == rows
 
 
@@ -280,7 +283,8 @@ def test_a_wrong_last_row_in_a_pipe_sends_nothing(last_row: str, reason: str) ->
     ("words", "reason"),
     [
         (["--csv"], "add --key COLUMN"),
-        (["--key", "id"], "add --csv"),
+        (["--key", "id"], "if the file is CSV, use --csv"),
+        (["--key", "id", "-k", ";"], "cannot be combined"),
         (["--encoding", "cp1252"], "add --csv"),
         (["--csv", "--key", "id", "-k", ";"], "cannot be combined"),
         (["--csv", "--key", "id", "--encoding", "base64"], "not base64"),

@@ -28,6 +28,16 @@ def test_the_first_example_prints_what_the_page_shows(tmp_path: Path) -> None:
     assert done.stdout.splitlines() == [line for line in lines if not line.startswith("$ ")]
 
 
+def test_the_events_of_a_file_keep_their_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDBROKER_STORAGE_URL", "embedded:./data")
+    monkeypatch.chdir(tmp_path)
+    [example] = re.findall(r"^redbroker (produce .*\.jsonl)", PAGE.read_text("utf-8"), re.M)
+    event = '{"id": 1790000000000000001, "cents": 1.10}'
+    (tmp_path / "orders.jsonl").write_bytes(f"{event}\r\n\r\n".encode("utf-16"))
+    assert command(*shlex.split(example)).code == 0
+    assert command("consume", "orders", "-k").lines == [f"1790000000000000001\t{event}"]
+
+
 def test_the_rows_of_a_file_from_excel_become_records(
     tmp_path: Path, valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -36,7 +46,7 @@ def test_the_rows_of_a_file_from_excel_become_records(
     [example] = re.findall(r"^redbroker (produce .* --csv .*)", PAGE.read_text("utf-8"), re.M)
     (tmp_path / "airports.csv").write_bytes(TABLE.replace("|", ";").encode("utf-8-sig"))
     monkeypatch.chdir(tmp_path)
-    assert command(*shlex.split(example)).err == ""
+    assert command(*shlex.split(example)).err == "rows begin below the header in line 1: 'faa', 'name'\n"
     output = command("consume", "airports", "--offset", "start", "--until", "end", "--format", "json").out
     records = [json.loads(line) for line in output.splitlines()]
     assert [(record["key"], json.loads(record["value"])) for record in records] == [(row["faa"], row) for row in ROWS]
