@@ -68,8 +68,9 @@ class Postgres:
         with connect(self.port) as db:
             db.execute("SELECT pg_promote()")
 
-    def read_log(self) -> str:
-        return Path(self._folder, f"{self.port}.log").read_text()
+    def read_log(self, port: int | None = None) -> str:
+        """Return the log of the server, or that of the PgBouncer with this port."""
+        return Path(self._folder, f"{port or self.port}.log").read_text()
 
     def new_database(self, driver: str = "psycopg") -> str:
         """Create an empty database, and return its URL for SQLAlchemy."""

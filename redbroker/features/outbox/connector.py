@@ -40,8 +40,18 @@ class Connector(ABC):
     async def call_with_claim[T](self, function: Callable[[SqlConnection], T], claim: Claim) -> T:
         """Do what `call` does, but do not queue behind others if the pool is full. Note in `claim` how that went."""
 
+    @property
+    @abstractmethod
+    def needs_release(self) -> bool:
+        """Whether a call may leave a connection open that no pool manages, until `release` closes it."""
+
+    @abstractmethod
+    async def release(self) -> None:
+        """Close the connection that is kept between calls, if there is one. Errors are ignored."""
+
     async def close(self) -> None:
         """Give up the connections that are kept between calls, and end the threads."""
+        await self.release()
         self._threads.close()
 
     async def _run_in_thread[T](self, function: Callable[[], T]) -> T:

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import contextvars
 import functools
 import re
 from abc import ABC, abstractmethod
@@ -13,6 +14,7 @@ from typing import Any, Protocol, Self
 
 from redbroker.app.calls.threads import Threads
 from redbroker.app.calls.untraced import untraced
+from redbroker.base.background import cancel_and_wait
 from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.connector import Connector
 from redbroker.features.outbox.lost_events import ReportLoss
@@ -22,6 +24,12 @@ from redbroker.features.outbox.table_schema import TableSchema
 from redbroker.features.outbox.tenant_tables import TenantTables
 
 STATEMENT_S = 30.0
+KEEP_S = 3.0
+"""Without a pool, statements share a connection for so long. Then it is closed, even if further ones follow.
+
+An open connection keeps a serverless database awake, and takes a server from a pooler in session mode. DROP DATABASE
+waits five seconds for it.
+"""
 REFUSAL = re.compile(r"^(?:- host: .*)?(connection to server .* failed: FATAL: .*)", re.MULTILINE)
 """psycopg and psycopg2 give each address of a server its own line, so PostgreSQL's words may not be in the first."""
 
@@ -140,6 +148,7 @@ class Statements:
         self._connector = database.create_connector(is_for_relay=is_for_relay)
         self._lock = asyncio.Lock()
         self._prechecks = Prechecks(database.schema)
+        self._release_task: asyncio.Task[None] | None = None
 
     async def run(self, sql: str, *arguments: Any, only_if: str | None = None) -> Rows:
         """Run a statement, commit it, and return its rows. Raises the errors of the driver, or TimeoutError.
@@ -157,6 +166,7 @@ class Statements:
         """Call a function with a synchronous connection, which is discarded if it raises. Return its result."""
         try:
             async with self._lock, asyncio.timeout(STATEMENT_S):
+                self._plan_release()
                 with untraced():
                     return await self._call(function)
         except Exception:
@@ -165,7 +175,20 @@ class Statements:
 
     async def close(self) -> None:
         """Give up the connections that are kept between statements, and end the threads."""
+        await cancel_and_wait(self._release_task)
         await self._connector.close()
+
+    def _plan_release(self) -> None:
+        """Close the connection of the next statement after `KEEP_S`, unless that is planned already or needless."""
+        is_planned = self._release_task is not None and not self._release_task.done()
+        if not is_planned and self._connector.needs_release:
+            # The caller's context may belong to a handler, or lead to the thread and the connection of a test.
+            self._release_task = asyncio.create_task(self._release_later(), context=contextvars.Context())
+
+    async def _release_later(self) -> None:
+        await asyncio.sleep(KEEP_S)
+        async with self._lock:
+            await self._connector.release()
 
     async def _call[T](self, function: Callable[[SqlConnection], T]) -> T:
         return await self._connector.call(function)

@@ -1,10 +1,11 @@
-"""Finds reasons why a relay must not keep a connection beyond the pool: for notifications, or while that is full.
+"""Finds reasons not to keep a connection beyond the pool: for notifications, while that is full, or without one.
 
 Unless the user has asked for it with `poll=None`, it must not be one that the application may need.
 """
 
 from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.database import Database
+from redbroker.features.outbox.drivers import get_process_id
 from redbroker.features.outbox.prechecks import is_direct
 
 SPARE_CONNECTIONS = 30
@@ -43,3 +44,17 @@ def has_spare_connection(database: Database, db: SqlConnection) -> bool:
     query = f"SELECT 1 WHERE {HAS_LIMIT} OR {FREE_CONNECTIONS} < {needed_count}"
     is_scarce = db.run_and_commit(database.schema.execute, query, ())
     return not is_scarce and is_direct(db)  # the limits of a pooler are unknown
+
+
+def may_keep_unpooled(db: SqlConnection) -> bool:
+    """Return whether a connection to PostgreSQL from an engine without a pool may stay open between statements.
+
+    The limits of the server do not count behind a pooler, which invents the process id.
+    """
+    if not db.can_count_rows() or db.has_foreign_pool():
+        return False
+    process_id = get_process_id(db.driver)
+    if process_id is None:
+        return False
+    is_scarce = f"{HAS_LIMIT} OR {FREE_CONNECTIONS} < {SPARE_CONNECTIONS}"
+    return not db.count_rows(f"SELECT 1 WHERE pg_backend_pid() = {process_id} AND ({is_scarce})")

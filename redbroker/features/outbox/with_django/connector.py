@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 class DjangoConnector(Connector):
-    """Its thread stays connected between calls, unless the connection is from a pool and so is needed by others.
+    """Its thread stays connected until `release`, unless the connection is from a pool and so is needed by others.
 
-    The relay keeps even that one, if the pool has more than one. So it need not queue behind handlers.
+    The relay keeps its connection for good, unless it is the only one of a pool. So it need not queue behind handlers.
     """
 
     def __init__(self, alias: str, *, is_for_relay: bool) -> None:
@@ -49,11 +49,14 @@ class DjangoConnector(Connector):
 
         return await self.call(connect_and_call)
 
-    async def close(self) -> None:
+    @property
+    def needs_release(self) -> bool:
+        return not self._is_for_relay and connections[self._alias].vendor == "postgresql" and self._keeps_connection()
+
+    async def release(self) -> None:
         with contextlib.suppress(Exception):
             async with asyncio.timeout(CLOSE_S):
                 await self._threads.run(self._disconnect)
-        await super().close()
 
     def _keeps_connection(self) -> bool:
         pool_limit = get_pool_limit(self._alias)

@@ -19,7 +19,6 @@ from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConne
 from redbroker.features.outbox.with_sqlalchemy.connector import EngineConnector
 from redbroker.features.outbox.with_sqlalchemy.database import EngineDatabase
 from redbroker.features.outbox.with_sqlalchemy.open_transaction import JOIN_MODE, SessionTransaction, keep_open
-from redbroker.features.outbox.with_sqlalchemy.pool_priority import PoolPriority
 from redbroker.features.outbox.with_sqlalchemy.session_turns import SessionTurns
 
 
@@ -71,12 +70,12 @@ class AsyncEngineConnector(EngineConnector):
         super().__init__(engine.sync_engine)
         self._async_engine = engine
 
-    async def call[T](self, function: Callable[[SqlConnection], T]) -> T:
+    async def _call_pooled[T](self, function: Callable[[SqlConnection], T]) -> T:
         async with self._async_engine.connect() as db:
             return await db.run_sync(lambda sync_db: call_or_discard(SqlalchemyConnection(sync_db), function))
 
-    async def _end_turns(self, priority: PoolPriority) -> None:
-        await greenlet_spawn(priority.end_turns)
+    async def _run_blocking[T](self, function: Callable[[], T]) -> T:
+        return await greenlet_spawn(function)
 
 
 @dataclass(slots=True)

@@ -191,6 +191,20 @@ def raise_as_own_error(connection: Connection, error: BaseException, sql: str) -
     connection._handle_dbapi_exception(error, sql, None, None, None)
 
 
+def forget_prepared_statements(connection: Connection) -> bool:
+    """Keep a connection to PostgreSQL from using a statement that it has prepared until now. Return whether it can."""
+    adapter: Any = connection.connection.dbapi_connection
+    driver: Any = connection.connection.driver_connection
+    if connection.dialect.driver == "psycopg":
+        driver.prepare_threshold = None
+    elif connection.dialect.driver == "asyncpg":
+        if not (hasattr(adapter, "_prepared_statement_cache") and hasattr(driver, "_stmt_cache")):
+            return False
+        adapter._prepared_statement_cache = None
+        driver._stmt_cache.clear()  # it has the query with which asyncpg asks for types
+    return True
+
+
 def is_unknown_pool(pool: Pool) -> bool:
     """Return whether this is a `QueuePool` that lacks what the functions below need."""
     if not isinstance(pool, QueuePool):
