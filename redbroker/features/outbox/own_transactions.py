@@ -14,7 +14,7 @@ from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.dialects import execute
 
 IDLE_MS = 5_000
-ISOLATION = "ISOLATION LEVEL READ COMMITTED"
+ISOLATION = "READ COMMITTED"
 """At a stricter level, our statements would fail by conflicts, and make the application's transactions fail."""
 
 
@@ -30,7 +30,7 @@ def call_or_discard[T](db: SqlConnection, function: Callable[[SqlConnection], T]
 
 def run_between_begin_and_commit(db: SqlConnection, run: Execute[Rows], sql: str, arguments: Sequence[Any]) -> Rows:
     """Pass a statement to `run` in a new transaction, on a connection to PostgreSQL whose driver begins none."""
-    execute(db, f"BEGIN {ISOLATION}")
+    execute(db, f"BEGIN ISOLATION LEVEL {ISOLATION}")
     rows = run_with_idle_limit(db, run, sql, arguments)
     execute(db, "COMMIT")
     return rows

@@ -138,7 +138,8 @@ class SqlalchemyConnection(SqlConnection):
         # gone.
         with contextlib.suppress(self._db.dialect.loaded_dbapi.Error):
             commit_in_driver(driver)  # a `checkout` event may have run a query
-            execute_in_driver(self, f"SET TRANSACTION {ISOLATION}")
+            # RDS Proxy pins a connection at any other SET than SET LOCAL, so this is not SET TRANSACTION.
+            execute_in_driver(self, f"SET LOCAL transaction_isolation = '{ISOLATION}'")
         rows = run_with_idle_limit(self, execute_in_schema, sql, arguments)
         self._db.commit()
         return rows
