@@ -68,7 +68,8 @@ def _add_caller_parts(declaration: Declaration, queue: Queue[Any], function: str
 def _add_worker_parts(declaration: Declaration, queue: Queue[Any], function: str) -> Declaration:
     """Add what a function returns, and the answers that it can raise."""
     result_type = queue.result_type(function)
-    if resolve_signature(queue.workers[0].targets[function].function).return_annotation in (None, NoneType):
+    target = queue._find_target(function)  # None for a queue of Django's tasks, which is listed as a whole
+    if target is not None and resolve_signature(target.function).return_annotation in (None, NoneType):
         result_type = NoneType
     answers = _declare_answers(queue, function, writes=True)
     return replace(declaration, parts=(*declaration.parts, declare_reply(result_type, writes=True), *answers))
