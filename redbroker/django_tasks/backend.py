@@ -29,17 +29,19 @@ from django.utils.timezone import now
 from redbroker import MODULE_BY_NAME
 from redbroker.app.app import RedBroker
 from redbroker.app.retries import Retry
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.base.error_text import format_traceback
 from redbroker.base.errors import KafkaError
 from redbroker.base.own_code import mark_as_own
 from redbroker.django_tasks.results import build_task_result
+from redbroker.django_tasks.task import Task, parse_options
 from redbroker.engine.storage_url import is_kafka
 from redbroker.features.jobs.app.job import PROGRESS_BYTES_MAX, Job, TryAgain
 from redbroker.features.jobs.app.job_results import encode_result
 from redbroker.features.jobs.app.sent_job import JobStatus
 from redbroker.features.jobs.app.signature import Signature
-from redbroker.features.jobs.app.worker import declare_target
-from redbroker.features.jobs.rules.option_levels import parse_result_keep_ms
+from redbroker.features.jobs.app.worker import Target, declare_target
+from redbroker.features.jobs.rules.option_levels import ResolvedOptions, parse_result_keep_ms, resolve_declaration
 from redbroker.features.jobs.rules.records import Priority
 from redbroker.features.outbox.outbox import Outbox
 from redbroker.settings.config import SettingsError
@@ -70,6 +72,7 @@ OUTBOXES = WeakKeyDictionary[RedBroker, Outbox]()
 class Backend(BaseTaskBackend):
     """Runs Django's tasks as jobs of RedBroker. Name it as `BACKEND` in the setting TASKS."""
 
+    task_class = Task
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -88,8 +91,7 @@ class Backend(BaseTaskBackend):
             # and a project may have enqueued one already, for example in `AppConfig.ready`.
             worker = queue._functions_worker
             for path in TASKS.keys() - worker.targets.keys():
-                run = partial(self._run_task, TASKS[path], queue.name)
-                worker.targets[path] = declare_target(run, queue.options, level={}, signature=Signature(run, path))
+                worker.targets[path] = self._declare_task(TASKS[path], name)
             queue.workers[:] = [worker]
         return self._app
 
@@ -102,10 +104,16 @@ class Backend(BaseTaskBackend):
         return []
 
     def validate_task(self, task: Any) -> None:
-        """Check a task as Django does, and remember it. Django calls this for each task that is declared or changed."""
+        """Check a task and its options, and remember it. Django calls this when a task is declared or changed."""
         # Django documents that `run_after` may be a timedelta, but its own check fails on one. So hide it from that.
         is_delay = isinstance(task.run_after, timedelta)
         super().validate_task(replace(task, run_after=None) if is_delay else task)
+        # This runs while the project is imported, so it creates no app: `check` reports errors in the settings.
+        defaults = ResolvedOptions(own_process=self.options.get("own_process", False))
+        try:
+            resolve_declaration(task.name, parse_options(task).level, defaults)
+        except (TypeError, ValueError) as error:
+            raise exceptions.InvalidTask(f"{task.module_path}: {error}") from None
         TASKS.setdefault(task.module_path, task)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
@@ -145,11 +153,14 @@ class Backend(BaseTaskBackend):
         value = json.dumps(job, ensure_ascii=False, separators=(",", ":")).encode()
         if len(value) > PROGRESS_BYTES_MAX and is_kafka(self._app.connection.settings.storage_url):
             raise ValueError(f"With kafka://, a task has at most {PROGRESS_BYTES_MAX:,} bytes. Fix: pass an id.")
+        level = parse_options(task).level
+        send_options = {name: level[name] for name in ("result", "expires") if name in level}
         job_id = store_job(
             self._app.queues[task.queue_name],
             value,
             at=None if due_at is None else due_at.astimezone(),
             priority=_to_queue_priority(task.priority),
+            **send_options,
         )
         status = JobStatus(job_id, task.queue_name, task.module_path, "waiting")
         result = build_task_result(task, self.alias, call, status)
@@ -202,6 +213,20 @@ class Backend(BaseTaskBackend):
             raise SettingsError(f"TASKS[{self.alias!r}]: {error}") from None
         return app
 
+    def _declare_task(self, task: Any, queue: str) -> Target:
+        """Return a task as a function of the queue with this name."""
+        options = parse_options(task)
+        run = partial(self._run_task, task, queue)
+        vars(run)["__qualname__"] = task.name  # for errors and the log
+        return declare_target(
+            run,
+            self._app.queues[queue].options,
+            options.level,
+            retry=options.retry,
+            signature=Signature(run, task.module_path),
+            limit=options.limit,
+        )
+
     def _run_task(self, task: Any, queue: str, job: Job, **call: Any) -> str:
         """Run one attempt at a task, send Django's signals for its start and end, and return its value as JSON.
 
@@ -216,7 +241,9 @@ class Backend(BaseTaskBackend):
                 job.id, queue, function="", state=state, attempt=job.attempt, progress=attempt, result=value
             )
             result = build_task_result(task, self.alias, call, status)
-            signal.send_robust(type(self), task_result=result)  # an error of a receiver is logged
+            handler_call = CURRENT_CALL.get()
+            if handler_call is None or not handler_call.has_failed:  # a thread continues after its time limit
+                signal.send_robust(type(self), task_result=result)  # an error of a receiver is logged
             return result
 
         result = publish_state(signals.task_started, "running")
@@ -229,7 +256,7 @@ class Backend(BaseTaskBackend):
         except BaseException as error:
             mark_as_own(task.func)
             path = _format_class_path(type(error))
-            retry = self._app.queues[queue].options.retry
+            retry = parse_options(task).retry or self._app.queues[queue].options.retry
             if isinstance(error, TryAgain) and job.is_last_attempt:
                 error._note_last_attempt()
             attempt["error"] = {"exception_class_path": path, "traceback": format_traceback(error, TRACEBACK_BYTES_MAX)}

@@ -16,7 +16,13 @@ from django.tasks import base
 from redbroker import MODULE_BY_NAME
 from redbroker.features.jobs.app.sent_job import JobStatus
 
-STATES = {"running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILED"}
+STATES = {
+    "running": "RUNNING",
+    "succeeded": "SUCCESSFUL",
+    "failed": "FAILED",
+    "cancelled": "FAILED",
+    "expired": "FAILED",
+}
 """Django's status for each state of a job. All others are READY."""
 
 
@@ -28,7 +34,8 @@ def build_task_result(task: Any, alias: str, call: Mapping[str, Any], job: JobSt
         state = "READY"
     errors = [_build_error(**attempt["error"])] if "error" in attempt else []
     if state == "FAILED" and not errors:
-        errors = [base.TaskError(exception_class_path="redbroker.JobError", traceback=job.error or "It was cancelled.")]
+        reason = job.error or ("It has expired." if job.state == "expired" else "It was cancelled.")
+        errors = [base.TaskError(exception_class_path="redbroker.JobError", traceback=reason)]
     options = {"priority": call["priority"], "run_after": _parse_time(call["run_after"]), "queue_name": job.queue}
     started_at = _parse_time(attempt.get("started_at"))
     worker_ids = []  # one for each attempt; only that of the last one is stored

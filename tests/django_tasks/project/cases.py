@@ -9,17 +9,38 @@ from asgiref.sync import async_to_sync
 from django import tasks
 from django.core import checks
 from django.tasks import exceptions, signals
+from django.tasks.backends.immediate import ImmediateBackend
 from django.test import SimpleTestCase
 from django.utils import timezone
 
 from redbroker import JobError, KafkaError, Retry, SoftTimeout
+from redbroker.app.declarations.listing import iterate_declarations
 from redbroker.django_tasks.results import _build_error
 from tests.support.servers import wait_until
 
-from .tasks import call_bank, double, echo, fail, hang, second_time, seen
+from .tasks import (
+    call_bank,
+    double,
+    echo,
+    fail,
+    fail_thrice,
+    hang,
+    hang_in_child,
+    hang_in_thread,
+    hourly,
+    no_task,
+    second_time,
+    seen,
+)
 
 backend = tasks.default_task_backend
 faulthandler.dump_traceback_later(90, exit=True)  # a run that hangs says where, and leaves no process
+
+
+class ImmediateWithOptions(ImmediateBackend):
+    """As in the manual."""
+
+    task_class = backend.task_class
 
 
 class InMemory(SimpleTestCase):
@@ -92,6 +113,43 @@ class InMemory(SimpleTestCase):
         assert self.after(result, 5).status == "SUCCESSFUL" and result.attempts == 1
         assert self.t.failures
 
+    def test_a_task_has_its_own_retry(self):
+        def receive(task_result, **_):
+            seen.append(task_result.status)
+
+        signals.task_finished.connect(receive)
+        self.addCleanup(signals.task_finished.disconnect, receive)
+        result = self.after(fail_thrice.using(queue_name="mails").enqueue(), 60)
+        assert (result.status, result.attempts) == ("FAILED", 3)
+        assert seen == ["READY", "READY", "FAILED"]
+
+    def test_a_task_has_its_own_rate_expiry_and_result(self):
+        results = [hourly.using(priority=1).enqueue(number) for number in range(3)]
+        unlimited = self.after(echo.enqueue("other"), 60)
+        assert seen == [0, "other"]
+        self.t.advance(2 * 86_400)
+        assert [self.after(result).status for result in results] == ["SUCCESSFUL", "SUCCESSFUL", "FAILED"]
+        self.assertRaises(exceptions.TaskResultDoesNotExist, unlimited.refresh)
+
+    def test_a_wrong_option_is_refused_when_the_task_is_declared(self):
+        with self.assertRaisesRegex(TypeError, "no option 'timeout'. Fix: choose from .*retry.*timeout_s"):
+            tasks.task(timeout=5)(no_task)
+        for name, value in {"timeout_s": "soon", "soft_timeout_s": 1, "retry": 3, "result": False, "rate": "x"}.items():
+            with self.assertRaisesRegex(exceptions.InvalidTask, f"project.tasks.no_task: .*{name}"):
+                tasks.task(**{name: value})(no_task)
+
+    def test_the_test_backends_of_django_ignore_options(self):
+        assert hourly.using(backend="at_once").enqueue(1).status == "SUCCESSFUL"
+        with self.settings(TASKS={"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}):
+            assert fail_thrice.enqueue().task == fail_thrice
+            self.assertRaises(TypeError, tasks.task(timeout_s=5), no_task)  # as the manual says
+        with self.settings(TASKS={"default": {"BACKEND": "project.cases.ImmediateWithOptions"}}):
+            assert tasks.task(timeout_s=5)(no_task).enqueue().status == "SUCCESSFUL"
+
+    def test_the_queues_can_be_listed_for_the_check_of_changes(self):
+        reads = [each.topic for each in iterate_declarations(backend.app._declared) if each.role == "read"]
+        assert sorted(reads) == ["default", "mails"]
+
     def test_cancel(self):
         result = echo.enqueue(1)
         backend.app.job(result.id).blocking.cancel()
@@ -122,6 +180,13 @@ class WithWorker(SimpleTestCase):
         assert doubled.return_value == 42
         assert failed.errors[0].exception_class is KeyError
         assert async_to_sync(echo.aget_result)(later.id) == later
+
+    def test_a_task_has_its_own_time_limits(self):
+        in_child = hang_in_child.enqueue()
+        in_thread = hang_in_thread.using(queue_name="mails").enqueue()
+        wait_until(lambda: all(result.refresh() or result.is_finished for result in (in_child, in_thread)), 60)
+        assert in_child.errors[0].exception_class is SoftTimeout
+        assert in_thread.status == "FAILED" and "hang_in_thread took longer" in in_thread.errors[0].traceback
 
 
 class WithProcesses(SimpleTestCase):

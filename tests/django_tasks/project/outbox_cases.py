@@ -9,7 +9,7 @@ from django.tasks import exceptions, signals
 from django.test import TestCase
 from django.utils import timezone
 
-from .tasks import double, echo, fail, seen
+from .tasks import double, echo, fail, hourly, seen
 
 backend = tasks.default_task_backend
 outbox = backend.app.outbox("default")
@@ -39,6 +39,12 @@ class Added(TestCase):
         self.t.advance(260)
         result.refresh()
         assert result.return_value == [[1], {"to": "ann", "db": 2}]
+
+    def test_a_task_keeps_its_options(self):
+        task = hourly.using(backend=self.alias)
+        result_ids = [self.store(task, number) for number in range(3)]
+        self.t.advance(2 * 86_400)
+        assert [task.get_result(result_id).status for result_id in result_ids] == ["SUCCESSFUL", "SUCCESSFUL", "FAILED"]
 
     def test_an_error_is_in_the_result(self):
         task = fail.using(backend=self.alias)

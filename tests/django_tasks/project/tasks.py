@@ -6,7 +6,7 @@ import time
 
 from django import tasks
 
-from redbroker import TryAgain
+from redbroker import Retry, TryAgain
 
 seen = []
 
@@ -51,3 +51,23 @@ def second_time(context, dies):
 @tasks.task
 def hang():
     time.sleep(100)
+
+
+@tasks.task(retry=Retry(attempts=3, backoff_s=10))
+def fail_thrice():
+    raise KeyError
+
+
+@tasks.task(timeout_s=0.2)
+def hang_in_thread():
+    time.sleep(100)
+
+
+@tasks.task(own_process=True, soft_timeout_s=0.2)
+def hang_in_child():
+    time.sleep(100)
+
+
+@tasks.task(rate="1/h", expires="90m", result="3d")
+def hourly(number):
+    seen.append(number)
