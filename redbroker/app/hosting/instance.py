@@ -188,6 +188,7 @@ class Instance:
             stack.callback(sender.calls.mark_stopped)
             for part in self._parts:  # the queues and the streams
                 part.check_storage()
+            self._check_databases()
             if uses_django() and not (self.under_test or settings.storage_disposable):
                 from redbroker.app.hosting.django_caches import check_caches  # it imports Django
 
@@ -535,6 +536,7 @@ class Instance:
     async def _check_after_hooks(self) -> None:
         """Call `after_hooks` of each part, if hooks have run. The storage is prepared."""
         if self._declared.hooks.process and not self.only_sends:
+            self._check_databases()  # a hook may have given Django its settings
             for part in self._parts:
                 await wait_for_storage(self.connection.settings, part.after_hooks)
 
@@ -663,6 +665,11 @@ class Instance:
                 import re2  # noqa: F401 - the engine finds the retry topics of each handler with a pattern
         for part in self._parts:
             part.import_runners()
+
+    def _check_databases(self) -> None:
+        """Raise ValueError if the database of the outbox or of an inbox is not supported. This does not connect."""
+        for database in self._declared.databases:
+            database.check_supported()
 
     def _check_names(self) -> None:
         """Raise ValueError if two runners would have one group. Call it before the first connection: it imports."""

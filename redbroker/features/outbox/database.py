@@ -17,6 +17,7 @@ from redbroker.app.calls.untraced import untraced
 from redbroker.base.background import cancel_and_wait
 from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.connector import Connector
+from redbroker.features.outbox.dialects import check_dialect
 from redbroker.features.outbox.lost_events import ReportLoss
 from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
 from redbroker.features.outbox.prechecks import Prechecks
@@ -77,6 +78,10 @@ class Database(ABC):
     @abstractmethod
     def pool_limit(self) -> int | None:
         """How many connections the pool can have, or None if there is no limit."""
+
+    def check_supported(self) -> None:
+        """Raise ValueError if this kind of database is not supported. The start of an app calls this."""
+        check_dialect(self.dialect)
 
     @abstractmethod
     def create_connector(self, *, is_for_relay: bool) -> Connector:

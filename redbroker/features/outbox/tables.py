@@ -7,7 +7,7 @@ def outbox_tables(models: Any) -> None:
     """Add the tables of the outbox and the inbox to your models. Your next migration creates them.
 
     `models` is the `MetaData` of SQLAlchemy, or `__name__` in the `models.py` of a Django app. Anything else raises
-    TypeError.
+    TypeError. The migration refuses a database other than PostgreSQL or SQLite.
 
     outbox_tables(Base.metadata)  # SQLAlchemy
     outbox_tables(__name__)  # Django

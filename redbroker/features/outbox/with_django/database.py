@@ -21,6 +21,8 @@ from redbroker.features.outbox.table_schema import TableSchema
 from redbroker.features.outbox.with_django.connection import DjangoConnection, prepare_connection
 from redbroker.features.outbox.with_django.connector import DjangoConnector, get_pool_limit
 from redbroker.features.outbox.with_django.open_transaction import open_atomic_block
+from redbroker.features.outbox.with_django.refusal import find_refusal
+from redbroker.settings.config import SettingsError
 
 
 class DjangoDatabase(Database):
@@ -40,6 +42,10 @@ class DjangoDatabase(Database):
     @property
     def pool_limit(self) -> int | None:
         return get_pool_limit(self._alias)
+
+    def check_supported(self) -> None:
+        if settings.configured and self._alias in connections and (refusal := find_refusal(self._alias)):
+            raise SettingsError(refusal)
 
     def create_connector(self, *, is_for_relay: bool) -> Connector:
         return DjangoConnector(self._alias, is_for_relay=is_for_relay)

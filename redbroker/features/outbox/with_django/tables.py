@@ -5,6 +5,7 @@ import sys
 from django.db import models
 
 from redbroker.features.outbox.columns import INDEXED_COLUMNS, NULLABLE_COLUMNS, TABLES
+from redbroker.features.outbox.with_django.refusal import guard_model
 
 FIELD_CLASSES = {
     "serial": models.BigAutoField,
@@ -27,3 +28,5 @@ def add_models(module_name: str) -> None:
         meta = type("Meta", (), {"db_table": table, "default_permissions": ()})
         model = type(class_name, (models.Model,), {"__module__": module_name, "Meta": meta, **fields})
         setattr(sys.modules[module_name], class_name, model)
+        if table == "redbroker_outbox":  # one error is enough
+            guard_model(model)
