@@ -50,6 +50,7 @@ def test_the_sdk_imports_only_what_the_thin_package_installs() -> None:
         "django_tasks/__init__.py": {"django"},
         "django_tasks/backend.py": {"django"},
         "django_tasks/results.py": {"django"},
+        "django_tasks/task.py": {"django"},
         "engine/memory/server.py": {"fakeredis", "lupa"},
         "engine/redis/unmocked.py": {"redis"},
         "wire/codecs.py": {"isal"},
