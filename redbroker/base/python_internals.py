@@ -15,7 +15,9 @@ from typing import Any, Literal
 
 type ResultUse = Literal["awaited", "thrown_away", "kept"]
 
-CACHE = opmap["CACHE"]
+CACHE = bytes([opmap["CACHE"]])
+CACHE_BYTES_MAX = 32
+"""More than an instruction has behind it."""
 RETURN_VALUE = opmap["RETURN_VALUE"]
 RESULT_USES: dict[int, ResultUse] = {opmap["GET_AWAITABLE"]: "awaited", opmap["POP_TOP"]: "thrown_away"}
 
@@ -90,13 +92,11 @@ def find_result_use() -> ResultUse:
     """
     frame = sys._getframe(1).f_back
     while frame is not None:
-        code = frame.f_code.co_code
-        index = frame.f_lasti + 2
-        while index < len(code) and code[index] == CACHE:
-            index += 2
-        if index == len(code):
+        start = frame.f_lasti + 2
+        following = frame.f_code.co_code[start : start + CACHE_BYTES_MAX].lstrip(CACHE)
+        if not following:
             break
-        if code[index] != RETURN_VALUE:
-            return RESULT_USES.get(code[index], "kept")
+        if following[0] != RETURN_VALUE:
+            return RESULT_USES.get(following[0], "kept")
         frame = frame.f_back
     return "kept"
