@@ -67,17 +67,13 @@ class LoopCall[T]:
     # --- in the event loop ---------------------------------------------------------------------------------------
 
     def _create_task(self) -> None:
-        task = self._loop.create_task(self._run())
-        if not self.has_begun:  # otherwise the event loop starts its tasks eagerly
-            task.add_done_callback(self._end_unbegun)
+        asyncio.Task(self._run(), loop=self._loop, eager_start=True)  # `_task` keeps it
 
     async def _run(self) -> None:
         """Run the work in the event loop, keep its result or error for `take_result`, and wake the calling thread."""
         self.has_begun = True
         self._task = asyncio.current_task(self._loop)
         assert self._task is not None
-        # That callback ends a call whose task never begins. From here, `finally` does so, one loop iteration sooner.
-        self._task.remove_done_callback(self._end_unbegun)
         try:
             if self.is_cancelled:
                 raise CancelledError
@@ -92,11 +88,6 @@ class LoopCall[T]:
                 raise  # a signal handler wants to end the program, and has only happened to run in this task
         finally:
             self._end()
-
-    def _end_unbegun(self, _task: asyncio.Task[None]) -> None:
-        """End a call whose task was cancelled before its first step, as when the event loop ends."""
-        self._error = CancelledError()
-        self._end()
 
     def _end(self) -> None:
         self._task = None

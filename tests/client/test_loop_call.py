@@ -56,7 +56,7 @@ async def test_cancelled_call_ends_once_and_does_not_begin_later(iterations):
         call.take_result()
 
 
-async def test_call_ends_if_its_task_is_cancelled_before_its_first_step():
+async def test_call_ends_if_its_task_is_cancelled_as_by_the_end_of_the_event_loop():
     earlier_tasks = asyncio.all_tasks()
     call = LoopCall(asyncio.get_running_loop(), asyncio.Event().wait)
     call.start()
@@ -64,7 +64,6 @@ async def test_call_ends_if_its_task_is_cancelled_before_its_first_step():
     [task] = asyncio.all_tasks() - earlier_tasks
     task.cancel()
     await run_iterations(3)
-    assert not call.has_begun
     assert call.wait(0)
     with pytest.raises(CancelledError):
         call.take_result()
