@@ -20,6 +20,10 @@ __all__ = [
 ]
 
 
+type RecordFields = tuple[str, Any, Any, Any, int | None, int | None]
+"""The fields of a `ProducerRecord`. Each send needs them, and a plain tuple is made faster."""
+
+
 class ProducerRecord(NamedTuple):
     """A record to send. `partition` and `timestamp_ms` are None until the producer has set them."""
 

@@ -54,9 +54,10 @@ class Idleness:
         """
         if self._now_s is None or self._hold_count:  # it may not become idle, or `stay_awake` keeps it awake
             return self._catching_up
-        if self.is_idle:
+        self.last_use_s = self._now_s()
+        if self.last_use_s >= self._awake_until_s and self._catching_up is None:
             self._catching_up = asyncio.create_task(self._run_catch_up())
-        self._note_use()
+        self._awake_until_s = self.last_use_s + AWAKE_S
         return self._catching_up
 
     async def wake(self) -> None:

@@ -9,7 +9,6 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from uuid import UUID
 
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Commit, Committed
     from redbroker.engine.groups.renames import Rename
     from redbroker.engine.log.delayed_events import DelayedEvent
-    from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
+    from redbroker.engine.log.log import Append, AppendCallback, Appended, Bounds, EpochEnd, Read, ReadResult
     from redbroker.engine.log.lost_writes import LostWrites
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.pauses import Pauses
@@ -94,9 +93,9 @@ class ClientLog(Protocol):
     def create_fetches(self) -> Fetches: ...
     def get_master(self, topic: Topic, partition: int, /) -> object: ...
     def get_throttle_ms(self, topic: Topic, partition: int) -> int: ...
-    def submit(
-        self, entries: Sequence[Append], *, acks: int, timeout_ms: int
-    ) -> list[asyncio.Future[Appended | KafkaError]]: ...
+    def submit_batch(
+        self, topic: Topic, partition: int, batch: bytes, acks: int, timeout_ms: int, done: AppendCallback, /
+    ) -> None: ...
     async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]: ...
     async def bounds(
         self, partitions: Sequence[tuple[Topic, int]], *, fail_fast: bool = False

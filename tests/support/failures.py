@@ -1,8 +1,11 @@
-"""Failures of a server that last for one block."""
+"""Failures of a server that last for a while."""
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
+from redbroker.base.errors import ErrorCode, KafkaError
 from tests.support.servers import Server
 
 
@@ -25,3 +28,13 @@ def configured(server: Server, name: str, value: str) -> Iterator[None]:
         yield
     finally:
         server.command("CONFIG", "SET", name, before)
+
+
+def reject_batches(code: ErrorCode, message: str = "") -> Callable[..., None]:
+    """Return a replacement for `submit_batch` of a log, which ends each batch with this error."""
+
+    def reject(*arguments: Any) -> None:
+        *_, done = arguments
+        asyncio.get_running_loop().call_soon(done, KafkaError(code, message))
+
+    return reject

@@ -155,7 +155,7 @@ def running_kafka(folder: Path) -> Iterator[str]:
 async def on_kafka(address: str, settings: Settings, client_id: str = "tests") -> AsyncIterator[RemoteEngine]:
     async def append(entries: Any, **options: Any) -> Any:
         for _ in range(100):
-            results = await asyncio.gather(*remote.log.submit(entries, **options))
+            results = await asyncio.gather(*(remote.log.appends.submit(entry, **options) for entry in entries))
             if not any(getattr(each, "retriable", False) for each in results):
                 break
             await asyncio.sleep(0.05)

@@ -12,6 +12,7 @@ import pytest
 from redbroker import Consumer, Context, DeliveryError, Job, KafkaError, RedBroker, Retry
 from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
+from redbroker.engine.log.log import Append, pass_result
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
@@ -249,15 +250,14 @@ async def test_a_send_waits_if(redis: Server, mishap: str) -> None:
 def lose_next_reply(app: RedBroker, then: Any) -> None:
     """Let the next append run in Redis, await `then`, and return a timeout to the producer."""
     log = app.connection.engine.log
-    submit = log.submit
 
-    async def lose(reply: asyncio.Future[Any]) -> KafkaError:
-        await reply
+    async def lose(entry: Append, acks: int, timeout_ms: int) -> KafkaError:
+        await log.append([entry], acks=acks, timeout_ms=timeout_ms)
         await then()
         return KafkaError(ErrorCode.REQUEST_TIMED_OUT)
 
-    def submit_once(*args: Any, **kwargs: Any) -> list[asyncio.Future[Any]]:
-        del log.submit
-        return [asyncio.ensure_future(lose(reply)) for reply in submit(*args, **kwargs)]
+    def submit_once(topic: Any, partition: int, batch: bytes, acks: int, timeout_ms: int, done: Any) -> None:
+        del log.submit_batch
+        pass_result(asyncio.create_task(lose(Append.of(topic, partition, batch), acks, timeout_ms)), done)
 
-    log.submit = submit_once
+    log.submit_batch = submit_once

@@ -150,3 +150,14 @@ async def test_a_kafka_transaction_with_offsets_needs_five_round_trips(proxy: Pr
             await check_budget(proxy, 5, transaction)
     finally:
         await asyncio.to_thread(worker.stop)
+
+
+async def test_sends_share_a_round_trip_also_after_lone_ones(proxy: Proxy) -> None:
+    async with Producer(proxy.url) as producer:
+
+        async def send_alone_and_together() -> None:
+            await producer.send("orders", b"alone", key=b"ann")
+            await producer.send("orders", b"alone", key=b"ann")
+            await asyncio.gather(*(producer.send("orders", b"together", key=b"ann") for _ in range(3)))
+
+        await check_budget(proxy, 3, send_alone_and_together)

@@ -4,7 +4,7 @@ import itertools
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
@@ -20,7 +20,7 @@ from redbroker.base.folded_log import Reminders
 from redbroker.base.late_module import LateModule
 from redbroker.base.troubles import LASTING_S, SKIPPED_S, Line, Owner, TroubleKey, Troubles
 from redbroker.client.clock import Clock
-from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
+from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord, RecordFields
 from redbroker.client.producer.validation import encode_record
 
 if TYPE_CHECKING:
@@ -255,17 +255,16 @@ class Sender:
                 return earlier
         if self.late_start is not None:
             await self._hold_until_started(ProducerRecord(topic, value, key, headers, partition, timestamp_ms))
-        producer = await self._prepare_producer(topic, is_of_call=is_of_call)
-        timestamp = self._choose_timestamp(timestamp_ms, start)
+        if timestamp_ms is None and start is None:
+            timestamp_ms = self.clock.timestamp_ms()
+        record = topic, value, key, headers, partition, timestamp_ms
         try:
-            producer._state.stop_gathering(topic)  # this caller waits, and may be the handler that was to send more
-            return await self._produce(producer, topic, value, key, headers, partition, timestamp, start, stored)
+            return await self._deliver(record, start, stored, is_of_call)
         except DeliveryError as error:
             if error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION or self.engine.topics.get(topic) is not None:
                 raise
         # The send has failed because the topic was deleted. Create it again, and send once more.
-        producer = await self._prepare_producer(topic, is_of_call=is_of_call)
-        return await self._produce(producer, topic, value, key, headers, partition, timestamp, start, stored)
+        return await self._deliver(record, start, stored, is_of_call)
 
     def note_thread_send(self) -> None:
         """Note a send if its thread was started by a call, but does not belong to it: see `thread_pools.py`."""
@@ -361,48 +360,33 @@ class Sender:
         if topic is not None and self.instance is not None:
             self.instance.call_producer._state.stop_gathering(topic)
 
-    def _produce(
-        self,
-        producer: Producer,
-        topic: str,
-        value: bytes | None,
-        key: bytes | None,
-        headers: Any,
-        partition: int | None,
-        timestamp_ms: int | None,
-        start: StartTime | None,
-        stored: StoredSend | None,
-    ) -> Awaitable[Sent]:
-        """Return the send of a record, which notes its outcome in `stored`."""
-        if stored is None and start is None and self.refusal_limit_s == math.inf:  # a shortcut
-            return producer.send(topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp_ms)
-        record = ProducerRecord(topic, value, key, headers, partition, timestamp_ms)
-        return self._deliver(producer, record, start, stored or StoredSend())
-
     async def _deliver(
-        self, producer: Producer, record: ProducerRecord, start: StartTime | None, stored: StoredSend
+        self, record: RecordFields, start: StartTime | None, stored: StoredSend | None, is_of_call: bool
     ) -> Sent:
-        """Send a record or a delayed event, and wait until it is stored or `refusal_limit_s` ends the wait."""
+        """Send a record or a delayed event, and wait until it is stored or `refusal_limit_s` ends the wait.
+
+        The outcome is noted in `stored`.
+        """
+        topic = record[0]
+        producer = await self._prepare_producer(topic, is_of_call)
+        producer._state.stop_gathering(topic)  # this caller waits, and may be the handler that was to send more
         # A handler or job has a producer without time limits. But the user's limit holds while Redis refuses a send.
         has_limit = self.refusal_limit_s != math.inf and self.calls.has_no_limit()
-        delivery = await producer._queue(record, start)
-        stored.outcome = delivery  # from now on, it is stored also if this task is cancelled
+        delivery = producer._try_to_accept(record, start) or await producer._accept_when_free(record, start)
+        if stored is not None:
+            stored.outcome = delivery  # from now on, it is stored also if this task is cancelled
         try:
             if has_limit:
                 sent = await producer._wait_unless_refused(delivery, self.config.delivery_timeout_ms, can_give_up_send)
             else:
                 sent = await delivery
         except DeliveryError:
-            stored.outcome = None
+            if stored is not None:
+                stored.outcome = None
             raise
-        stored.outcome = sent
+        if stored is not None:
+            stored.outcome = sent
         return sent
-
-    def _choose_timestamp(self, timestamp_ms: int | None, start: StartTime | None) -> int | None:
-        """Return the timestamp of a record, or None if the producer sets it, as for each delayed event."""
-        if timestamp_ms is not None or start is not None:
-            return timestamp_ms
-        return self.clock.timestamp_ms()
 
     async def encode(
         self, topic: str, value: Any, *, key: Any = None, headers: Any = (), start: StartTime | None = None
@@ -432,8 +416,9 @@ class Sender:
         producer = await self._prepare_producer(topic)
         if start is not None:
             self.check_can_delay(ProducerRecord(topic, value, key, headers, partition))
-        timestamp = self._choose_timestamp(timestamp_ms, start)
-        return await producer.sessions.check(topic, value, key, headers, partition, timestamp, start)
+        elif timestamp_ms is None:
+            timestamp_ms = self.clock.timestamp_ms()
+        return await producer.sessions.check(topic, value, key, headers, partition, timestamp_ms, start)
 
     def check_can_delay(self, record: ProducerRecord) -> None:
         """Raise `DeliveryError` if the app is connected to Apache Kafka, which has no delayed events.
@@ -483,11 +468,10 @@ class Sender:
         except KafkaError as error:
             raise DeliveryError(error.code, error.message, record) from None
 
-    async def _prepare_producer(self, topic: str, *, is_of_call: bool = False) -> Producer:
+    async def _prepare_producer(self, topic: str, is_of_call: bool = False) -> Producer:
         """Return the caller's producer, after creating `topic` again if it is one of the app and was deleted.
 
         Raises RuntimeError if the app does not run.
-        Sends for a handler or job (`is_of_call`, or one runs now) get `call_producer`, which has no time limits.
         """
         instance = self.instance
         if instance is None:

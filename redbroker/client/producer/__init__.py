@@ -1,6 +1,6 @@
 """The SDK's producer.
 
-Producer.send ─► TopicQueues ─► PartitionQueue ─► Log.submit
+Producer.send ─► TopicQueues ─► PartitionQueue ─► Log.submit_batch
   takes space     chooses the     fills batches,      │
   (BufferPool)    partition       sends them again    │ result
                                                       ▼

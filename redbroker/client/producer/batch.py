@@ -40,6 +40,7 @@ class Batch:
         "deadline",
         "encoded",
         "in_flight",
+        "is_early",
         "may_be_stored",
         "nbytes",
         "number",
@@ -54,6 +55,7 @@ class Batch:
         self.number = number
         self.deadline = deadline
         self.in_flight = False
+        self.is_early = False  # sent without waiting for the other records of its iteration of the event loop
         self.may_be_stored = False  # by an attempt that has failed
         self.sent_as_oldest = False  # no older batch was incomplete when this one was last sent
         self.sequence = NO_SEQUENCE

@@ -9,7 +9,6 @@ The queue waits, retries, expires and flushes as that of ordinary records does. 
   The partition ignores a call unless its number is higher than the last one of this id.
 """
 
-import asyncio
 import secrets
 from typing import TYPE_CHECKING, cast
 
@@ -21,7 +20,7 @@ from redbroker.client.producer.transactional_queue import TransactionState
 from redbroker.client.producer.validation import check_record
 from redbroker.engine.log.delayed_events import DelayedEvent
 from redbroker.engine.log.event_batch import build_event_batch, compute_timestamp_ms
-from redbroker.engine.log.log import Appended
+from redbroker.engine.log.log import AppendCallback, Appended, pass_result
 from redbroker.wire.records import Record, build_batch
 
 if TYPE_CHECKING:
@@ -96,9 +95,9 @@ class DelayedQueue(PartitionQueue):
             self._loop.call_soon(self.send_due)
         return delivery
 
-    def _append(self, batch: Batch) -> asyncio.Future[Appended | KafkaError]:
+    def _append(self, batch: Batch, done: AppendCallback) -> None:
         assert isinstance(batch, EventBatch)
-        return self._loop.create_task(self._try_store(batch))
+        pass_result(self._loop.create_task(self._try_store(batch)), done)
 
     def _encode(self, batch: Batch) -> None:
         """Number the events of a batch, unless an earlier attempt has. They are encoded for each call."""

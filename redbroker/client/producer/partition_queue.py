@@ -1,11 +1,11 @@
 """Sends the batches of one partition: in order, each stored once, however often it is sent.
 
-    add ─► open batch ─► Log.submit ─► result ─► deliveries of its records
-              │ full, or none in flight    │ retriable error
-              └────────── queue ◄──────────┘ back off, then send all incomplete batches again, in order
+    add ─► open batch ─► Log.submit_batch ─► result ─► deliveries of its records
+              │ full, or none in flight          │ retriable error
+              └───────────── queue ◄─────────────┘ back off, then send all incomplete batches again, in order
 
 * If no batch is in flight, a batch is sent at the end of the event loop iteration, or after `linger_ms`. Otherwise it
-  grows until the batch before it is stored, or until it is full.
+  grows until the batch before it is stored, or until it is full. Records that come one by one are sent at once.
 * The partitions of a topic take turns if one master has a full `Window` of them in flight. All else in this process
   waits while these are compressed and sent.
 * If a batch fails, nothing is sent until every batch in flight has its result.
@@ -50,7 +50,7 @@ from redbroker.client.types import EncodedHeaders
 from redbroker.engine import Engine
 from redbroker.engine.idleness import Idleness
 from redbroker.engine.log.compression import AutoCompression
-from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.log.log import AppendCallback, Appended
 from redbroker.wire.records import HEADER_BYTES
 
 if TYPE_CHECKING:
@@ -149,6 +149,9 @@ class ProducerState:
         self.windows: WeakValueDictionary[tuple[str, object], Window] = WeakValueDictionary()
         self.retries = TaskSet()
         self.flushes = 0  # callers for which batches are sent at once, full or not
+        self.opened_count = 0  # batches, since none was incomplete
+        self.is_quiet = False
+        """Whether the last record was the only one, from its send to its result."""
 
     def create_queue(self, topic: Topic, partition: int) -> PartitionQueue:
         """Create the queue of one partition."""
@@ -191,6 +194,17 @@ class ProducerState:
             yield
         finally:
             self.flushes -= 1
+
+    def send_if_alone(self) -> None:
+        """Send the record that was just added now, if it will probably stay alone, because the last one did.
+
+        If others follow after all, they go at the end of this iteration of the event loop, as they would have.
+        """
+        if self.is_quiet and len(self.incomplete) == 1:
+            self.is_quiet = False
+            [(batch, queue)] = self.incomplete.items()
+            batch.is_early = True
+            queue.send_due()
 
     def gather(self, topic: str) -> None:
         """Hold back the open batches of a topic, because the caller expects to send more records at once.
@@ -346,6 +360,7 @@ class PartitionQueue:
         self._next_batch_number += 1
         self._queue.append(batch)
         state.incomplete[batch] = self
+        state.opened_count += 1
         if not self._has_expiry_timer:
             self._has_expiry_timer = True
             loop.call_later(timeout_s, self._check_deadlines)
@@ -421,7 +436,8 @@ class PartitionQueue:
         """Return whether the open batch is sent now, instead of waiting for more records."""
         if self._state.flushes:
             return True
-        if self._in_flight:  # it grows until the batches before it have their results
+        # It grows until the batches before it have their results, but does not wait for one that has left early.
+        if self._in_flight and (self._in_flight > 1 or not self._queue[0].is_early):
             return False
         if lingered:  # its wait for `linger_ms` is over
             return True
@@ -480,17 +496,15 @@ class PartitionQueue:
         batch.sent_as_oldest = batch is self._queue[0]
         self._in_flight += 1
         self._window.free -= batch.nbytes
-        reply = self._append(batch)
-        reply.add_done_callback(partial(self._handle_reply, batch))
+        self._append(batch, partial(self._handle_result, batch))
         if config.acks == 0:
             self._complete(batch, UNKNOWN_OFFSET)
 
-    def _append(self, batch: Batch) -> asyncio.Future[Appended | KafkaError]:
-        """Submit an encoded batch to the log, and return the future of its result."""
+    def _append(self, batch: Batch, done: AppendCallback) -> None:
+        """Submit an encoded batch to the log. `done` gets its result later."""
         config = self._config
-        entry = Append.of(self.topic, self.partition, batch.encoded)
-        [reply] = self._state.engine.log.submit([entry], acks=config.acks, timeout_ms=config.request_timeout_ms)
-        return reply
+        log = self._state.engine.log
+        log.submit_batch(self.topic, self.partition, batch.encoded, config.acks, config.request_timeout_ms, done)
 
     def _encode(self, batch: Batch) -> None:
         """Encode the batch, with the next sequence if it has none."""
@@ -510,7 +524,7 @@ class PartitionQueue:
 
     # --- results -----------------------------------------------------------------------------------------------
 
-    def _handle_reply(self, batch: Batch, reply: asyncio.Future[Appended | KafkaError]) -> None:
+    def _handle_result(self, batch: Batch, result: Appended | KafkaError) -> None:
         """Handle the result of a batch: complete it, or note its error. Then send more batches.
 
         After an error, the retry begins only when the last batch in flight has its result.
@@ -518,10 +532,6 @@ class PartitionQueue:
         batch.in_flight = False
         window = self._window
         self._in_flight -= 1
-        if reply.cancelled():
-            result: Appended | KafkaError = KafkaError(ErrorCode.NETWORK_EXCEPTION, "The connection was closed.")
-        else:
-            result = reply.result()
         if batch.result.done:  # it had ended before the reply: by a timeout, or at once with acks=0
             if isinstance(result, KafkaError) and self._config.acks == 0:
                 log.error("Records for %s:%d were lost: %s", self.topic.name, self.partition, result, exc_info=result)
@@ -783,7 +793,11 @@ class PartitionQueue:
         self._queue.remove(batch)
 
     def _release(self, batch: Batch) -> None:
-        del self._state.incomplete[batch]
+        state = self._state
+        del state.incomplete[batch]
+        if not state.incomplete:
+            state.is_quiet = state.opened_count == 1 and len(batch.values) == 1
+            state.opened_count = 0
         self._pool.release(batch.nbytes)
 
 

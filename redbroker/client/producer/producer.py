@@ -30,7 +30,7 @@ from redbroker.base.python_internals import find_result_use
 from redbroker.base.secret import hide_locals
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
-from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
+from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord, RecordFields
 from redbroker.client.keywords import ProducerSettings
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
@@ -210,28 +210,10 @@ class Producer:
 
             sent = await producer.send("orders", b"1 x tea", key=b"table-4", headers=[("trace", b"7f")])
         """
-        if (delay is not None or at is not None) and (start := parse_event_start(delay, at, timestamp_ms)):
-            event = ProducerRecord(topic, value, key, cast("Any", headers), partition)
-            return await self._send_later(event, start)
-        delivery: Delivery | None = None
-        may_be_new_partition = (
-            partition is not None and not self._closed and self._topics.lacks_partition(topic, partition)
-        )
-        # It must not overtake calls that wait for buffer space, and an unknown partition needs a look-up first.
-        if not self._blocked_sends and not may_be_new_partition:
-            try:
-                delivery = self.send_nowait(
-                    topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp_ms
-                )
-            except BufferFullError:
-                delivery = None
-        if delivery is None:
-            record = ProducerRecord(topic, value, key, cast("Any", headers), partition, timestamp_ms)
-            delivery = await self._send_when_free(record)
-        result, index = delivery
-        if not result.done:
-            await result.create_waiter(index)
-        return delivery.result()
+        start = None if delay is None and at is None else parse_event_start(delay, at, timestamp_ms)
+        record = topic, value, key, headers, partition, timestamp_ms
+        delivery = self._try_to_accept(record, start) or await self._accept_when_free(record, start)
+        return await delivery
 
     def send_nowait(
         self,
@@ -274,7 +256,7 @@ class Producer:
             reserved.free_bytes = free_bytes
             reserved.append(value)
             return reserved.next_delivery()
-        return self._send_nowait(topic, value, key, headers, partition, timestamp_ms, trace_headers)
+        return self._send_nowait(topic, value, key, headers, partition, timestamp_ms, trace_headers, self._may_reserve)
 
     def _send_nowait(
         self,
@@ -285,6 +267,7 @@ class Producer:
         partition: int | None,
         timestamp_ms: int | None,
         trace_headers: EncodedHeaders,
+        may_reserve: bool = False,
         in_transaction: tuple[KnownTopics, int] | None = None,
         start: StartTime | None = None,
     ) -> Delivery:
@@ -324,7 +307,7 @@ class Producer:
         except BaseException:
             self._pool.release(nbytes)
             raise
-        if key is None and partition is None and self._may_reserve and in_transaction is None:
+        if may_reserve and key is None and partition is None:
             queues.reserve()  # so the next such records take the fast path of `send_nowait`
         return delivery
 
@@ -506,34 +489,47 @@ class Producer:
         self._closed = True
         self._pool.end_reservation()
 
-    async def _send_later(self, record: ProducerRecord, start: StartTime) -> Sent:
-        """Store a record as a delayed event, and return when it is stored. Its `timestamp_ms` is ignored."""
-        delivery = await self._send_when_free(record, start)
-        return await delivery
+    def _try_to_accept(self, record: RecordFields, start: StartTime | None) -> Delivery | None:
+        """Queue a record or a delayed event whose caller will wait for it. It raises as `send_nowait` does.
 
-    def _accept(self, record: ProducerRecord, start: StartTime | None) -> Delivery:
+        Return None if it must wait for buffer space, or for a look-up of its partition: see `_accept_when_free`.
+        """
+        if self._blocked_sends:  # it must not overtake them
+            return None
+        topic, _, _, _, partition, _ = record
+        if partition is not None and not self._closed and self._topics.lacks_partition(topic, partition):
+            return None
+        try:
+            delivery = self._accept(record, start)
+        except BufferFullError:
+            return None
+        self._state.send_if_alone()
+        return delivery
+
+    def _accept(self, record: RecordFields, start: StartTime | None) -> Delivery:
         """Queue a record or a delayed event, with the headers of the current trace. It raises as `send_nowait` does."""
         topic, value, key, headers, partition, timestamp_ms = record
         trace_headers = () if self._tracing is None else make_trace_headers(self._tracing)
         return self._send_nowait(topic, value, key, headers, partition, timestamp_ms, trace_headers, start=start)
 
-    async def _send_when_free(self, record: ProducerRecord, start: StartTime | None = None) -> Delivery:
+    async def _accept_when_free(self, record: RecordFields, start: StartTime | None) -> Delivery:
         """Accept a record once the buffer has space for it, and its partition is looked up. Calls are served in order.
 
         Raises BufferFullError after `max_block_ms`.
         """
+        topic, _, _, _, partition, _ = record
         self._blocked_sends += 1
         timeout_ms = self.config.max_block_ms
         try:
             async with asyncio.timeout(timeout_ms / 1000), self._send_lock:
-                await self._topics.refresh_if_partition_unknown(record.topic, record.partition)
+                await self._topics.refresh_if_partition_unknown(topic, partition)
                 while True:
                     try:
                         return self._accept(record, start)
                     except BufferFullError:
                         await self.ready()
         except TimeoutError:
-            if self._topics.lacks_partition(record.topic, record.partition):
+            if self._topics.lacks_partition(topic, partition):
                 return self._accept(record, start)  # it raises that the partition is unknown
             raise BufferFullError(
                 f"buffer_bytes ({self._pool.size}) were in use for max_block_ms ({timeout_ms}): the record is not sent."
@@ -542,18 +538,9 @@ class Producer:
         finally:
             self._blocked_sends -= 1
 
-    async def _queue(self, record: ProducerRecord, start: StartTime | None) -> Delivery:
+    async def _queue(self, record: RecordFields, start: StartTime | None) -> Delivery:
         """Accept a record or a delayed event as `send` does, and return its `Delivery` without waiting for it."""
-        partition = record.partition
-        may_be_new_partition = (
-            partition is not None and not self._closed and self._topics.lacks_partition(record.topic, partition)
-        )
-        if not self._blocked_sends and not may_be_new_partition:
-            try:
-                return self._accept(record, start)
-            except BufferFullError:
-                pass
-        return await self._send_when_free(record, start)
+        return self._try_to_accept(record, start) or await self._accept_when_free(record, start)
 
     async def _wait_unless_refused(self, delivery: Delivery, limit_ms: int, can_give_up: Callable[[], bool]) -> Sent:
         """Wait until a record is stored. After `limit_ms`, give up if the server refuses writes.

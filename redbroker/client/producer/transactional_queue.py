@@ -19,7 +19,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.client.producer.batch import SEQUENCE_MASK, Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.engine.log.committed_transactions import CommittedTransaction
-from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.log.log import Append, AppendCallback, Appended, pass_result
 from redbroker.engine.rules.producer_epoch import ProducerEpoch
 
 if TYPE_CHECKING:
@@ -150,9 +150,9 @@ class TransactionalQueue(PartitionQueue):
             self._restart_sequence = False
         super().send_due(lingered)
 
-    def _append(self, batch: Batch) -> asyncio.Future[Appended | KafkaError]:
+    def _append(self, batch: Batch, done: AppendCallback) -> None:
         entry = Append.of(self.topic, self.partition, batch.encoded)
-        return self._loop.create_task(self._state.append(entry))
+        pass_result(self._loop.create_task(self._state.append(entry)), done)
 
     def _note_stored(self, batch_number: int, record_count: int, appended: Appended) -> None:
         """Remember where the log has a batch, so that this process notices if a failover loses it or its commit.

@@ -20,7 +20,7 @@ from redbroker.client.remote.fetches import (
 )
 from redbroker.client.remote.leaders import PartitionApi
 from redbroker.client.remote.remedies import FAILOVER_WAIT_S, is_temporary
-from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
+from redbroker.engine.log.log import Append, AppendCallback, Bounds, EpochEnd, Read, ReadResult, pass_result
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -58,11 +58,12 @@ class RemoteLog:
         self.appends = Appends(leaders, tasks)
         self.get_throttle_ms = self.appends.throttle_ms
 
-    def submit(
-        self, entries: Sequence[Append], *, acks: int, timeout_ms: int
-    ) -> list[asyncio.Future[Appended | KafkaError]]:
-        """Send batches to their leaders, and return a future for the result of each."""
-        return [self.appends.submit(entry, acks, timeout_ms) for entry in entries]
+    def submit_batch(
+        self, topic: Topic, partition: int, batch: bytes, acks: int, timeout_ms: int, done: AppendCallback
+    ) -> None:
+        """Send a batch to its leader. `done` gets its result later."""
+        reply = self.appends.submit(Append.of(topic, partition, batch), acks, timeout_ms)
+        pass_result(reply, done)
 
     def get_master(self, topic: Topic, partition: int) -> object:
         """Return the address of the partition's leader; None if it has none."""

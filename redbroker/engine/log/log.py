@@ -83,6 +83,21 @@ class Append(NamedTuple):
         return cls(topic, partition, batch, read_header(batch), b"", ages_from_now)
 
 
+type AppendCallback = Callable[[Appended | KafkaError], object]
+
+
+def pass_result(reply: asyncio.Future[Appended | KafkaError], done: AppendCallback) -> None:
+    """Let `done` get the result of an append when its future has one."""
+
+    def call(_: object) -> None:
+        if reply.cancelled():
+            done(KafkaError(ErrorCode.NETWORK_EXCEPTION, "The connection was closed."))
+        else:
+            done(reply.result())
+
+    reply.add_done_callback(call)
+
+
 class Bounds(NamedTuple):
     """Where a log starts and ends, its size, and its largest timestamp.
 
@@ -230,33 +245,48 @@ class Log:
         return [self._submit(entry, acks, timeout_ms) for entry in entries]
 
     def _submit(self, entry: Append, acks: int, timeout_ms: int) -> asyncio.Future[Appended | KafkaError]:
-        """Begin to store one batch, and return the future of its result.
+        """Begin to store one batch, and return the future of its result."""
+        reply: asyncio.Future[Appended | KafkaError] = self._loop.create_future()
 
-        A batch is rejected at once if its topic is a mirror, or if Redis is too full. Transaction markers never are.
-        """
-        partition = self.partitions.get(entry.topic, entry.partition)
-        result: asyncio.Future[Appended | KafkaError] = self._loop.create_future()
-        # A marker does no harm in a mirror: the records of its transaction were rejected here.
-        if entry.topic.mirror_source and not entry.header.control:
-            error = entry.topic.mirror_error()
-            self._folded_log.add(entry.topic.name, logging.WARNING, "%s", error.message)
-            result.set_result(error)
-            return result
-        rejection = self._pressure.get_rejection(partition.keys.log)
-        if rejection is not None and not entry.header.control:
-            self._appends.note_failure(partition)
-            result.set_result(rejection)
-            return result
+        def set_result(result: Appended | KafkaError) -> None:
+            if not reply.done():  # its caller may have cancelled it
+                reply.set_result(result)
 
-        def set_result(group: PendingBatches) -> None:
-            if not result.done():  # its caller may have cancelled it
-                result.set_result(group.first_result())
-
-        waits_for_copies = acks == ACKS_ALL or entry.transaction
-        copies = self._count_copies(entry.topic, partition.slot) if waits_for_copies else 0
+        if entry.transaction:
+            acks = ACKS_ALL
         transaction = NOTE_TIME if entry.ages_from_now else entry.transaction
-        self._appends.submit(partition, PendingBatches([entry.batch], set_result), copies, timeout_ms, transaction)
-        return result
+        self.submit_batch(entry.topic, entry.partition, entry.batch, acks, timeout_ms, set_result, transaction)
+        return reply
+
+    def submit_batch(
+        self,
+        topic: Topic,
+        partition_index: int,
+        batch: bytes | memoryview,
+        acks: int,
+        timeout_ms: int,
+        done: AppendCallback,
+        transaction: bytes = b"",
+    ) -> None:
+        """Begin to store one batch. `done` gets its result as soon as Redis has replied, and never during this call.
+
+        A batch is rejected if its topic is a mirror, or if Redis is too full. Transaction markers never are.
+        """
+        partition = self.partitions.get(topic, partition_index)
+        # A marker does no harm in a mirror: the records of its transaction were rejected here.
+        if topic.mirror_source and not read_header(batch).control:
+            error = topic.mirror_error()
+            self._folded_log.add(topic.name, logging.WARNING, "%s", error.message)
+            self._loop.call_soon(done, error)
+            return
+        rejection = self._pressure.get_rejection(partition.keys.log)
+        if rejection is not None and not read_header(batch).control:
+            self._appends.note_failure(partition)
+            self._loop.call_soon(done, rejection)
+            return
+        copies = self._count_copies(topic, partition.slot) if acks == ACKS_ALL else 0
+        group = PendingBatches([batch], lambda group: done(group.first_result()))
+        self._appends.submit(partition, group, copies, timeout_ms, transaction)
 
     def submit_repeated(
         self, topic: Topic, partition_index: int, group: PendingBatches, *, acks: int, timeout_ms: int
@@ -282,6 +312,8 @@ class Log:
 
     def get_throttle_ms(self, topic: Topic, partition: int) -> int:
         """Return how long a producer must wait before its next append to this partition, because Redis fills up."""
+        if not self._pressure.is_memory_short:
+            return 0
         return self._pressure.get_throttle_ms(self.partitions.get(topic, partition).keys.log)
 
     # --- read ------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.delayed_queue import DelayedQueue, EventBatch
 from redbroker.client.producer.partition_queue import TOPIC_CHANGED, PartitionQueue, ProducerState
 from redbroker.client.producer.producer import Producer
-from redbroker.engine.log.log import Appended
+from redbroker.engine.log.log import AppendCallback, Appended
 from redbroker.engine.log.witnesses import UNKNOWN, Witnesses, pin_batch
 from redbroker.features.outbox.receipts import IN_LOG, NO_EPOCH, CheckedTopic, Receipt, Run
 
@@ -67,16 +67,15 @@ class PinnedQueue(PartitionQueue):
     _state: PinnedState
     _pinned_epoch = NO_EPOCH
 
-    def _append(self, batch: Batch) -> asyncio.Future[Appended | KafkaError]:
+    def _append(self, batch: Batch, done: AppendCallback) -> None:
         epoch = self._find_epoch()
         if isinstance(epoch, KafkaError):
-            reply: asyncio.Future[Appended | KafkaError] = self._loop.create_future()
-            reply.set_result(epoch)
-            return reply
+            self._loop.call_soon(done, epoch)
+            return
         self._pinned_epoch = epoch if self._state.witnesses.is_supported else NO_EPOCH
         if batch.encoded:  # that of delayed events is empty
             batch.encoded = self._pin(batch.encoded)
-        return super()._append(batch)
+        super()._append(batch, done)
 
     def _find_epoch(self) -> int | KafkaError:
         """Return the checked leader epoch, or the error of an attempt without one."""

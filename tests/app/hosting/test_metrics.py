@@ -2,7 +2,6 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -10,9 +9,9 @@ from prometheus_client import CollectorRegistry, generate_latest
 from redbroker.app.app import RedBroker
 from redbroker.app.hosting import metrics
 from redbroker.app.retries import Retry
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import DeliveryError
-from redbroker.engine.log.log import Append
+from tests.support.failures import reject_batches
 
 pytestmark = pytest.mark.slow
 
@@ -97,12 +96,7 @@ async def test_records_that_could_not_be_delivered_are_counted(monkeypatch: pyte
     async with app.test() as t:
         await t.send("orders", 1)
 
-        def reject(entries: list[Append], **_: object) -> list[asyncio.Future[Any]]:
-            result = asyncio.get_running_loop().create_future()
-            result.set_result(KafkaError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED))
-            return [result]
-
-        monkeypatch.setattr(t.engine.log, "submit", reject)
+        monkeypatch.setattr(t.engine.log, "submit_batch", reject_batches(ErrorCode.CLUSTER_AUTHORIZATION_FAILED))
         with pytest.raises(DeliveryError):
             await app.send("orders", 2)
         found = samples(registry)

@@ -30,6 +30,7 @@ from redbroker.features.streams.storage.stored_task import StoredTask
 from redbroker.settings.config import Settings
 from tests.support.apps import instance_of
 from tests.support.broken_runners import break_runner
+from tests.support.failures import reject_batches
 from tests.support.remote_engines import redirect
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
@@ -263,17 +264,11 @@ async def test_a_long_call_is_listed_after_a_minute_unless_it_is_expected(
 
 
 async def test_records_that_cannot_be_sent_are_a_stall(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    def reject(log: Log, entries: Any, **_: Any) -> list[asyncio.Future[KafkaError]]:
-        replies = [asyncio.Future[KafkaError]() for _ in entries]
-        for reply in replies:
-            reply.set_result(KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS, "The test has broken it."))
-        return replies
-
     app = RedBroker(valkey.url)
     orders = app.topic("orders", value=int, partitions=1)
     async with app.sending():
         with monkeypatch.context() as patch:
-            patch.setattr(Log, "submit", reject)
+            patch.setattr(Log, "submit_batch", reject_batches(ErrorCode.NOT_ENOUGH_REPLICAS, "The test has broken it."))
             sending = asyncio.create_task(orders.send(1))
             await asyncio.sleep(REPORTED_WITHIN_S)
             [stall] = app.health()["sending"]["stalls"]

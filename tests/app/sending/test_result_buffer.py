@@ -89,6 +89,8 @@ async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Ser
     async with app:
         for number in range(20):
             await app.topics["orders"].send(number, key=number)
+            for _ in range(5):  # lets its call run: the limit cannot stop calls that have been submitted
+                await asyncio.sleep(0)
         [runner] = instance_of(app).handlers
         await until(lambda: len(handled) >= 4 and runner.executor.in_flight == 1 and not runner.reader._is_polling)
         assert len(handled) < 10

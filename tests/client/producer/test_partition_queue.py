@@ -18,7 +18,7 @@ from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.engine.log.appends import Appended
-from redbroker.engine.log.log import Append
+from redbroker.engine.log.log import Append, pass_result
 from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import iter_records
@@ -41,13 +41,13 @@ class ScriptedLog:
         self.in_flight = 0
         self.most_in_flight = 0
 
-    def submit(self, entries: list[Append], *, acks: int, timeout_ms: int) -> list[asyncio.Future[Any]]:
+    def submit_batch(self, topic: Topic, partition: int, batch: bytes, acks: int, timeout_ms: int, done: Any) -> None:
         loop = asyncio.get_running_loop()
         reply = loop.create_future()
+        pass_result(reply, done)
         self.in_flight += 1
         self.most_in_flight = max(self.most_in_flight, self.in_flight)
-        loop.call_soon(self.reply, entries[0], reply)
-        return [reply]
+        loop.call_soon(self.reply, Append.of(topic, partition, batch), reply)
 
     def get_master(self, topic: Topic, number: int) -> object:
         return None

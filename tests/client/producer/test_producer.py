@@ -622,3 +622,27 @@ async def test_a_send_without_await_is_stored_or_raised_by_flush(valkey: Server)
         producer.send("t", b"forgotten", partition=0)  # type: ignore[unused-coroutine]
         producer.send("t", b"called off", partition=0).close()
         assert (await producer.send("t", b"awaited", partition=0)).offset == 1
+
+
+async def test_lone_sends_leave_in_the_turn_of_their_caller_and_concurrent_ones_share_batches(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = connection.engine.log
+    submit_batch = log.submit_batch
+    senders = []
+    counts = []
+
+    def note_batch(topic: Any, partition: int, batch: bytes, *arguments: Any) -> None:
+        senders.append(asyncio.current_task())
+        counts.append(read_header(batch).count)
+        submit_batch(topic, partition, batch, *arguments)
+
+    await connection.engine.topics.create("orders", 1)
+    monkeypatch.setattr(log, "submit_batch", note_batch)
+    async with Producer(connection) as producer:
+        for _ in range(3):
+            await producer.send("orders", b"alone")
+        assert senders[1:] == [asyncio.current_task()] * 2
+        for _ in range(3):
+            await asyncio.gather(*(producer.send("orders", b"together") for _ in range(4)))
+        assert counts[3:] == [1, 3, 4, 4]
