@@ -241,10 +241,10 @@ class Sender:
             forwarded_ids.warn_of_forwarded_id(self.app, topic, headers)
         results = self.results if is_in_handler else None
         if results is not None:
-            record = await self.encode_bytes(
+            encoded = await self.encode_bytes(
                 topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms, start=start
             )
-            return await results.add(record)
+            return await results.add(encoded)
         stored = None
         if call is not None and call.noted_sends is not None and compares != "nothing":
             if headers or type(value) not in ENCODED_TYPES or type(key) not in ENCODED_TYPES:  # they could change
