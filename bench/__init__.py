@@ -13,6 +13,7 @@ A benchmark is here because the manual has its figure.
     growth/          the workloads of the table of growth
     harness.py       runs all workloads in rounds, and computes the statistics
     report.py        writes the table on the terminal and the JSON file; page.py writes docs/internals/benchmarks.md
+    headlines.py     the ten figures with which that page opens
     fleet_tables.py  the tables about services in docs/internals/large-clusters.md
     scale/           simulates the large clusters of docs/internals/large-clusters.md
 

@@ -1,4 +1,4 @@
-"""Writes the newest results into docs/internals/benchmarks.md: beside Apache Kafka, then the SDK and others."""
+"""Writes the newest results into docs/internals/benchmarks.md: the headlines, then a table for each subject."""
 
 import json
 from pathlib import Path
@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from bench.contenders import BASELINE
 from bench.fleet_tables import format_fleet_tables
 from bench.growth.rows import ROWS
+from bench.headlines import HEADLINE_MEASURES, HEADLINES, Headline
 from bench.kafka import KAFKA
 from bench.libraries import FASTSTREAM, NATS, QUEUES
 from bench.measures import (
@@ -115,8 +116,20 @@ OTHERS = {
     "tier_hot_p99": "tiered topic: p99 of new records while old ones are read, compared with before",
     "tier_hot_p99_floor": "tiered topic: the same while a program without RedBroker downloads the old records",
 }
+LIMITED_BY_CPU = {name for name in BESIDE_KAFKA if name.startswith(("produce_", "java_produce_"))}
+WITH_VOTERS = {
+    "acks_all": "voters: `acks=all` on two copies with fsync, 1 KiB, 32 at once",
+    "acks_all_batches": "voters: the same in batches of 64 KiB",
+}
 LIBRARIES = {BASELINE: "aiokafka", "quix": "Quix Streams", "celery": "Celery"}
 """What the contenders are for the SDK, streams and queues."""
+BESIDE_APACHE_KAFKA = """\
+Apache Kafka 4.4 and RedBroker (`redbroker dev`) have the same clients, and write files. RedBroker calls fsync every
+second, Kafka does not. The client is librdkafka; for Java, it is `kafka-producer-perf-test` or
+`kafka-consumer-perf-test`.
+
+The cores are shared, so the CPU time of all processes limits a rate. The *floor* is the ratio if the worker needed
+none: (client + Kafka) ÷ (client + Redis)."""
 GROWTH = """\
 What does an operation cost if there is ten times as much of something? The table has the factor by which the CPU time
 of the client, the worker and Valkey grows. It should be 1 if the work is the same, and 10 if the work is tenfold.
@@ -143,9 +156,9 @@ disk. A request is a call of FastAPI or Django without a socket or middleware. A
 medians of five turns in one round. The speed of the machine can change by half from one row to the next, so compare the
 ratios. [Decision 52](decisions/0052-one-transaction.md) says where the time goes."""
 IN_BATCHES = """\
-The handler has `batch=200` and `inbox=`, and returns an event for each order. The time ends when the relay has sent
-them all. The loop does the same work with a transaction for each event. PostgreSQL has its defaults, and Valkey does
-not wait for its disk."""
+The handler has `batch=200` and `inbox=`. For each order, it inserts a row and returns an event; in the rows here, it
+also reads and updates one. The time ends when the relay has sent all events. The loop does the same work with a
+transaction for each event. PostgreSQL has its defaults, and Valkey does not wait for its disk."""
 BESIDE_FASTSTREAM = """\
 A handler gets a Pydantic model, and returns another one as its result. One process runs it, on one Valkey over TCP.
 Both libraries keep the order of each key, and acknowledge an event only after its result is stored. A lone event is
@@ -201,23 +214,32 @@ def markdown() -> str:
     rows += [*typed.items(), *asking.items(), *shop.items(), *batches.items()]
     return "\n".join(
         [
-            "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
-            "|---|--:|--:|--:|--:|",
-            *(beside_kafka(name, found) for name, found in kafka.items()),
+            "| measure | RedBroker | beside | better by |",
+            "|---|--:|--:|--:|",
+            *(format_headline(headline, runs) for headline in HEADLINES),
             "",
-            *shop_section(shop),
-            *batches_section(batches),
+            *shop_section(omit_headlines(shop)),
+            *batches_section(omit_headlines(batches)),
+            *typed_section(omit_headlines(typed)),
+            *sends_section(omit_headlines(sends)),
+            *asking_section(asking),
+            *queues_section(omit_headlines(queues)),
+            "## Beside Apache Kafka",
+            "",
+            BESIDE_APACHE_KAFKA,
+            "",
+            "| measure | Apache Kafka | RedBroker | better by | floor | Kafka's CPU time ÷ RedBroker's |",
+            "|---|--:|--:|--:|--:|--:|",
+            *(beside_kafka(name, found) for name, found in omit_headlines(kafka).items()),
+            "",
             *distance_section(far),
             "## The SDK, streams, queues and more",
             "",
             "| measure | RedBroker | others | better by |",
             "|---|--:|--:|--:|",
-            *(beside_others(name, found) for name, found in others.items()),
+            *(beside_others(name, found) for name, found in omit_headlines(others).items()),
+            *(beside_copies(name, newest(runs, name, "copies", "voters")) for name in WITH_VOTERS),
             "",
-            *sends_section(sends),
-            *queues_section(queues),
-            *typed_section(typed),
-            *asking_section(asking),
             *growth_section({name: growth[name].contenders for name in ROWS if name in growth}),
             "## Machines",
             "",
@@ -226,6 +248,35 @@ def markdown() -> str:
             *machines(rows),
         ]
     )
+
+
+def omit_headlines(results: dict[str, Newest]) -> dict[str, Newest]:
+    """The results that the first table does not show."""
+    return {name: found for name, found in results.items() if name not in HEADLINE_MEASURES}
+
+
+def format_headline(headline: Headline, runs: list[Run]) -> str:
+    """A row of the first table: RedBroker beside the best of its peers."""
+    what = MEASURES[headline.measure]
+    titles = dict(headline.peers)
+    run, found = newest(runs, what.name, headline.own, *titles)
+    own = found[headline.own]
+    if headline.ratio:
+        other = "its SQL in a loop"
+        ratio = run["measures"][headline.ratio]["contenders"][headline.own]["median"]
+    else:
+        ratios = {peer: better(what, find_ratio(what, own, found[peer], peer)) for peer in titles}
+        best = min(ratios, key=lambda peer: ratios[peer])
+        other = f"{titles[best]}: {value(what, found[best])}"
+        ratio = ratios[best]
+    return f"| [{headline.title}](#{headline.section}) | {value(what, own)} | {other} | {times(ratio)} |"
+
+
+def find_ratio(what: Measure, own: dict[str, Any], other: dict[str, Any], peer: str) -> float:
+    """RedBroker's value divided by that of a peer, from the ratios within the rounds."""
+    if peer == KAFKA:
+        return float(own["to_kafka"])
+    return float(own["ratio"] if peer == what.baseline else 1 / other["ratio"])
 
 
 def newest_shop(runs: list[Run], measures: tuple[Measure, ...]) -> dict[str, Newest]:
@@ -242,7 +293,8 @@ def shop_section(results: dict[str, Newest]) -> list[str]:
         return []
     lines = [f"| measure | {' | '.join(SHOP_LIBRARIES.values())} |", "|---|--:|--:|--:|"]
     for row in SHOP_ROWS:
-        values = [value(row, results[f"shop_{row.name}_{library}"].contenders["valkey"]) for library in SHOP_LIBRARIES]
+        found = [results.get(f"shop_{row.name}_{library}") for library in SHOP_LIBRARIES]
+        values = [value(row, result.contenders["valkey"]) if result else "above" for result in found]
         lines.append(f"| {' | '.join([row.title, *values])} |")
     return ["## A service with a database", "", WITH_A_DATABASE, "", *lines, ""]
 
@@ -251,7 +303,8 @@ def batches_section(results: dict[str, Newest]) -> list[str]:
     """The lines about that service with batches; none without results."""
     if not results:
         return []
-    lines = [f"| {row.title} | {value(row, results[row.name].contenders['valkey'])} |" for row in SHOP_BATCHES]
+    rows = [(MEASURES[name], found.contenders["valkey"]) for name, found in results.items()]
+    lines = [f"| {what.title} | {value(what, own)} |" for what, own in rows]
     return ["### In batches", "", IN_BATCHES, "", "| measure | SQLAlchemy |", "|---|--:|", *lines, ""]
 
 
@@ -294,7 +347,7 @@ def sends_section(results: dict[str, Newest]) -> list[str]:
     if not results:
         return []
     lines = ["| measure | RedBroker | Celery | Dramatiq | better by | than |", "|---|--:|--:|--:|--:|---|"]
-    for what in ONE_SEND:
+    for what in map(MEASURES.__getitem__, results):
         contenders = results[what.name].contenders
         values = [value(what, contenders[name]) for name in SENDERS]
         ratio = times(better(what, contenders["valkey"]["ratio"]))
@@ -317,7 +370,7 @@ def queues_section(results: dict[str, Newest]) -> list[str]:
         return []
     titles = " | ".join(library.title for library in QUEUES)
     lines = [f"| measure | RedBroker | {titles} |", "|---|--:|" + "--:|" * len(QUEUES)]
-    for what in QUEUE_RATES:
+    for what in map(MEASURES.__getitem__, results):
         found = results[what.name].contenders
         cells = [what.title, value(what, found["valkey"])]
         for library in QUEUES:
@@ -340,7 +393,7 @@ def typed_section(results: dict[str, Newest]) -> list[str]:
     if not results:
         return []
     lines = ["| measure | RedBroker | FastStream | better by |", "|---|--:|--:|--:|"]
-    for what in TYPED:
+    for what in map(MEASURES.__getitem__, results):
         own = results[what.name].contenders["valkey"]
         other = results[what.name].contenders[FASTSTREAM.name]
         cells = [what.title, value(what, own), value(what, other), times(better(what, own["ratio"]))]
@@ -394,7 +447,24 @@ def beside_kafka(name: str, found: Newest) -> str:
     own = found.contenders["dev"]
     cpu = own["cpu_to_kafka"]
     cells = [BESIDE_KAFKA[name], value(what, kafka), value(what, own), times(better(what, own["to_kafka"]))]
-    return f"| {' | '.join([*cells, times(1 / cpu) if cpu else ''])} |"
+    cells.append(f"{compute_floor(kafka, own):.2f}" if name in LIMITED_BY_CPU else "")
+    cells.append(times(1 / cpu) if cpu else "")
+    return f"| {' | '.join(cells)} |"
+
+
+def compute_floor(kafka: dict[str, Any], own: dict[str, Any]) -> float:
+    """How many times better RedBroker would be if its worker needed no CPU time."""
+    kafka_us = kafka["cpu_us_per_record"]
+    return float((kafka_us["client"] + kafka_us["broker"]) / (kafka_us["client"] + own["cpu_us_per_record"]["storage"]))
+
+
+def beside_copies(name: str, found: Newest) -> str:
+    """A row: two copies with voters, beside the same copies without them."""
+    what = MEASURES[name]
+    voters = found.contenders["voters"]
+    copies = found.contenders["copies"]
+    ratio = times(voters["median"] / copies["median"])
+    return f"| {WITH_VOTERS[name]} | {value(what, voters)} | without voters: {value(what, copies)} | {ratio} |"
 
 
 def beside_others(name: str, found: Newest) -> str:

@@ -1,6 +1,7 @@
 """docs/internals/benchmarks.md shows the newest files of bench/results."""
 
 from bench.harness import Results, add_round, as_json
+from bench.headlines import HEADLINES
 from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
 from bench.page import (
     BEGIN,
@@ -8,6 +9,7 @@ from bench.page import (
     END,
     asking_section,
     distance_section,
+    format_headline,
     markdown,
     newest_asking,
     newest_distance,
@@ -25,6 +27,15 @@ from bench.workloads import asking, distance, one_send, queues, typed
 def test_the_page_has_the_newest_results() -> None:
     shown = DOCS.read_text().partition(BEGIN)[2].partition(END)[0]
     assert shown.strip() == markdown(), "docs/internals/benchmarks.md is out of date: python -m bench --docs"
+
+
+def test_a_headline_compares_with_the_best_peer() -> None:
+    results: Results = {}
+    [workload] = queues.ALL
+    rates = {"valkey": 8.0, "dramatiq": 2.0, "taskiq": 4.0, "saq": 1.0}
+    add_round(results, workload, {name: dict.fromkeys(workload.measures, Sample(rate)) for name, rate in rates.items()})
+    [headline] = [headline for headline in HEADLINES if headline.measure == "queues_run"]
+    assert format_headline(headline, [{"measures": as_json(results)}]).endswith("| 8/s | Taskiq: 4/s | **2.00** |")
 
 
 def test_the_table_with_a_distance_names_it_and_compares_each_row_with_its_own_baseline() -> None:
