@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.app.calls.untraced import untraced
 from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.database import Database, Statements
 from redbroker.features.outbox.dialects import execute
@@ -152,7 +153,8 @@ async def is_marked(database: Database, mark: Mark) -> bool:
 
 def _check_database(schema: TableSchema, connection: SqlConnection, guard: TransactionGuard) -> None:
     """Check a transaction that has found no witness. Raise unless it is in the right database, and needed none."""
-    stamps = dict(schema.execute(connection, READ_STAMPS, (DATABASE_ROW, guard.checkpoint_id)))
+    with untraced():
+        stamps = dict(schema.execute(connection, READ_STAMPS, (DATABASE_ROW, guard.checkpoint_id)))
     if stamps.get(DATABASE_ROW) != guard.database_id:
         raise OtherDatabaseError("The connection leads to another database than that of the group.")
     if guard.witness_id is not None or stamps.get(guard.checkpoint_id, 0) < guard.stamp:

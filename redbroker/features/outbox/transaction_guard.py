@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import Iterator, Sequence
 
+from redbroker.app.calls.untraced import untraced
 from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.database import describe_error
 from redbroker.features.outbox.dialects import execute, fill_in_arguments
@@ -80,7 +81,8 @@ def _execute(connection: SqlConnection, sql: str) -> None:
     if _may_execute_directly(connection):
         _execute_directly(connection, sql)
     else:
-        execute(connection, sql)
+        with untraced():  # in a trace, the text of the sentinel would look like an error
+            execute(connection, sql)
 
 
 def _execute_directly(connection: SqlConnection, sql: str) -> Rows:

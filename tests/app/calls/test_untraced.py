@@ -44,6 +44,8 @@ def test_only_the_work_of_requests_and_calls_is_reported(valkey: Server, postgre
 
 
 def check_spans(statements_by_root: dict[str, str]) -> None:
+    assert "redbroker_handler" not in str(statements_by_root)  # the guards of `inbox=`
+    assert "SELECT id, stamp" not in str(statements_by_root)
     assert set(statements_by_root) == {"request", "process orders"}
     assert "redbroker_outbox (event_id" in statements_by_root["request"]
     assert "INSERT INTO redbroker_inbox" in statements_by_root["process orders"]

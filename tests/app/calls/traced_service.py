@@ -10,7 +10,7 @@ import collections
 import json
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import django
@@ -131,11 +131,25 @@ async def main() -> None:
     outbox = app.outbox(database, poll=None)
     inbox = app.inbox(database, keep="1s")
 
+    @app.around_handler
+    async def start_span() -> AsyncIterator[None]:
+        with sentry_sdk.start_span(name="process orders"):
+            yield
+
     @orders.subscribe(group="billing", retry=Retry(attempts=1), dlq="dead")
     async def bill(customer: str, ctx: Context) -> None:
-        with sentry_sdk.start_span(name="process orders"):
-            await in_transaction(database, f"SELECT '{customer}'", lambda db: inbox.is_new(db, ctx))
+        await in_transaction(database, f"SELECT '{customer}'", lambda db: inbox.is_new(db, ctx))
         raise ValueError("the card was declined")
+
+    shipped: list[str] = []
+
+    def ship(customer: str) -> None:
+        shipped.append(customer)
+
+    async def ship_async(customer: str) -> None:
+        shipped.append(customer)
+
+    orders.subscribe(group="shipping", inbox=inbox)(ship_async if LIBRARY == "sqlalchemy-async" else ship)
 
     async def place(customer: str) -> None:
         with (
@@ -153,7 +167,7 @@ async def main() -> None:
         await place("ann")
         await until(lambda: len(ERRORS) == 1, 30)
         await place("bob")
-        await until(lambda: len(ERRORS) == 2, 30)
+        await until(lambda: len(ERRORS) == 2 and len(shipped) == 2, 30)
         owner.execute("DROP TABLE redbroker_outbox")
         await until(lambda: len(ERRORS) >= 3, 30)
     print(json.dumps({"errors": ERRORS[:3], **group_statements()}))
