@@ -8,7 +8,7 @@ these into a DeserializationError with topic, partition and offset.
 """
 
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, get_args, get_origin
 
@@ -23,6 +23,7 @@ from redbroker.base.value_limits import limit_json_decoder
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
 from redbroker.client.values.any_value import decode_value, remove_schema_ids
+from redbroker.client.values.exact_decimals import ExactValidator, iter_schemas
 from redbroker.client.values.serdes import SchemaSerde, Serde, StringSerde, decode_string
 from redbroker.client.values.windowed_key import WindowedKey, make_windowed_serde
 
@@ -156,13 +157,14 @@ def make_serializer(annotation: Any) -> Serde:
         adapter: TypeAdapter[Any] = TypeAdapter(annotation)
     except Exception as error:
         raise TypeError(f"{annotation!r} is not a type for keys or values: {error}") from None
+    validator = ExactValidator(adapter)
 
     def validate(data: bytes) -> Any:
-        return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)
+        return validator.validate_json(data, **BY_ALIAS_OR_NAME)
 
     def read(data: bytes) -> Any:
         try:
-            return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)  # for each record, so without a call
+            return validator.validate_json(data, **BY_ALIAS_OR_NAME)  # for each record, so without a call
         except ValidationError as error:
             with suppress(ValidationError):
                 return decode_with_empty_cells(validate, data, error)
@@ -218,20 +220,6 @@ def has_open_type(schema: Any) -> bool:
         if is_bare_mapping or part["type"] in ("any", "function-plain"):
             return True
     return False
-
-
-def iter_schemas(schema: Any) -> Iterator[dict[str, Any]]:
-    """Yield a schema and all schemas in it that validate values."""
-    children: Any = ()
-    if isinstance(schema, list | tuple):
-        children = schema
-    elif isinstance(schema, dict) and isinstance(schema.get("type"), str):
-        yield schema
-        children = [schema[key] for key in schema if key not in ("serialization", "metadata", "default")]
-    elif isinstance(schema, dict):  # fields by name
-        children = schema.values()
-    for child in children:
-        yield from iter_schemas(child)
 
 
 def has_structs(annotation: Any) -> bool:

@@ -15,6 +15,7 @@ from uuid import UUID
 from pydantic import TypeAdapter
 from pydantic_core import from_json
 
+from redbroker.client.values.exact_decimals import CURRENT_NUMBERS, LongNumbers, restore_digits
 from redbroker.features.schemas.avro import _is_raw_bytes
 from redbroker.features.schemas.avro_types import Type, parse, reduce_schema
 from redbroker.features.schemas.avro_writing import MismatchError, PreparerBuilder
@@ -47,7 +48,8 @@ def encode_json(schema: WriterSchema, json: bytes, message_path: bytes) -> bytes
     if schema.format == "JSON":
         return JsonSchema(schema.text)._write(json)
     if schema.format == "AVRO":
-        return _encode_avro(parse(schema.text, schema.references.values()), from_json(json))
+        with CURRENT_NUMBERS.set(LongNumbers(json)):
+            return _encode_avro(parse(schema.text, schema.references.values()), from_json(json))
     descriptor = Protobuf()._build_reader(schema)(message_path).DESCRIPTOR  # of an empty message
     message = build_message(descriptor, _restore_message(descriptor, from_json(json)))
     if missing := message.FindInitializationErrors():
@@ -86,7 +88,7 @@ def _restore_avro(avro_type: Type, value: Any, label: str) -> Any:
         return [_restore_avro(avro_type.children[0], item, label) for item in value]
     logical_class = CLASS_BY_LOGICAL_TYPE.get(avro_type.definition["logicalType"]) if avro_type.logical else None
     if logical_class is Decimal and type(value) in (int, float):
-        value = str(value)
+        value = str(restore_digits(value))
     if not isinstance(value, str):
         return value
     if logical_class:

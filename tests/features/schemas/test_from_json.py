@@ -55,6 +55,13 @@ def test_shown_json_is_encoded_to_the_same_bytes(field_type: Any, value: Any) ->
     assert encode_json(schema, _build_reader(schema)(data).json, b"") == data
 
 
+def test_a_long_number_keeps_its_digits_as_a_decimal() -> None:
+    money = {"type": "bytes", "logicalType": "decimal", "precision": 20, "scale": 2}
+    text = b'{"field": 99999999999999.99}'
+    assert encode_json(make_schema(money), text, b"") == write(money, Decimal("99999999999999.99"))
+    assert encode_json(make_schema("double"), text, b"") == write("double", 99999999999999.99)
+
+
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("encoded", [b"+/8A", b"-_8A"])
 def test_bytes_can_have_either_alphabet_of_base64(encoded: bytes) -> None:

@@ -21,6 +21,7 @@ from pydantic_core import core_schema, to_json
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
 from redbroker.base.differences import describe_difference, has_form_as_lists
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type, hide_input
+from redbroker.client.values.exact_decimals import ExactValidator
 from redbroker.features.jobs.app.job import Job
 from redbroker.features.jobs.app.values.scalar_calls import ScalarCalls
 from redbroker.features.jobs.app.values.tagged_arguments import TaggedArguments
@@ -216,7 +217,7 @@ class Signature:
         Raises UnknownCall if they do not fit the function, and ValueError if the value is not JSON.
         """
         try:
-            call: dict[str, Any] = self._adapter.validator.validate_json(value, **BY_ALIAS_OR_NAME)
+            call: dict[str, Any] = self._validator.validate_json(value, **BY_ALIAS_OR_NAME)
         except ValidationError as error:
             call = {"arguments": self._decode_tagged(value, error)}
         arguments: dict[str, Any] = call["arguments"]
@@ -271,6 +272,10 @@ class Signature:
     def _adapter(self) -> TypeAdapter[Any]:
         """The adapter of pydantic that encodes and validates the value of a job."""
         return TypeAdapter(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
+
+    @functools.cached_property
+    def _validator(self) -> ExactValidator:
+        return ExactValidator(self._adapter)
 
     @functools.cached_property
     def _has_open_type(self) -> bool:

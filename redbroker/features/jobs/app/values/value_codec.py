@@ -15,6 +15,7 @@ from pydantic_core import from_json, to_json
 from redbroker.base.differences import describe_difference, has_form_as_lists, has_repeated_key, is_form, iter_objects
 from redbroker.base.type_aliases import resolve_aliases
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type
+from redbroker.client.values.exact_decimals import ExactValidator
 from redbroker.features.jobs.app.values.tagged_json import (
     RefusedValue,
     TagWriter,
@@ -43,6 +44,7 @@ class ValueCodec:
         annotation = resolve_aliases(annotation)
         self._is_annotated = is_annotated
         self._plain = build_adapter(build_plain_schema, annotation)
+        self._plain_validator = ExactValidator(self._plain)
         self._tagged = build_adapter(build_tagged_schema, annotation)
         self._has_open_type = has_open_type(self._tagged.core_schema)
         classes = list_classes(self._tagged.core_schema)
@@ -65,7 +67,7 @@ class ValueCodec:
 
     def decode_plain(self, data: bytes) -> Any:
         """Return the value of plain JSON. Raises ValueError if it does not fit the annotation."""
-        return self._plain.validator.validate_json(data, **BY_ALIAS_OR_NAME)
+        return self._plain_validator.validate_json(data, **BY_ALIAS_OR_NAME)
 
     def encode_tagged(self, value: Any, name: str) -> bytes:
         """Return a value as tagged JSON. Raises RefusedValue."""

@@ -6,7 +6,8 @@ from typing import Annotated, Any
 from pydantic import PlainSerializer, PlainValidator
 from pydantic_core import core_schema
 
-from redbroker.client.serializers import has_structs, iter_schemas
+from redbroker.client.serializers import has_structs
+from redbroker.client.values.exact_decimals import iter_schemas
 
 CONTAINERS = ("nullable", "union", "list", "tuple", "set", "frozenset", "dict")
 
