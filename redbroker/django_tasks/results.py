@@ -35,7 +35,9 @@ def build_task_result(task: Any, alias: str, call: Mapping[str, Any], job: JobSt
     errors = [_build_error(**attempt["error"])] if "error" in attempt else []
     if state == "FAILED" and not errors:
         reason = job.error or ("It has expired." if job.state == "expired" else "It was cancelled.")
-        errors = [base.TaskError(exception_class_path="redbroker.JobError", traceback=reason)]
+        # A time limit ends a task from outside, so only the job's text names that exception.
+        class_path = "builtins.TimeoutError" if reason.startswith("TimeoutError:") else "redbroker.JobError"
+        errors = [base.TaskError(exception_class_path=class_path, traceback=reason)]
     options = {"priority": call["priority"], "run_after": _parse_time(call["run_after"]), "queue_name": job.queue}
     started_at = _parse_time(attempt.get("started_at"))
     worker_ids = []  # one for each attempt; only that of the last one is stored

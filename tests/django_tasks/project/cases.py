@@ -187,6 +187,7 @@ class WithWorker(SimpleTestCase):
         wait_until(lambda: all(result.refresh() or result.is_finished for result in (in_child, in_thread)), 60)
         assert in_child.errors[0].exception_class is SoftTimeout
         assert in_thread.status == "FAILED" and "hang_in_thread took longer" in in_thread.errors[0].traceback
+        assert in_thread.errors[0].exception_class is TimeoutError
 
 
 class WithProcesses(SimpleTestCase):
