@@ -17,6 +17,7 @@ SEPARATOR_LINE = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
 UNDECODED_BYTE = re.compile("[\udc80-\udcff]")
 """What the error handler `surrogateescape` makes of a byte that is not UTF-8."""
 NUMBER_OR_DATE = re.compile(r"[-+]?\d[\d.,:/ -]*")
+THOUSANDS_OR_FRACTION = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}")
 TEXT_CHARS_MAX = 64 << 20
 """The longest line or cell: larger than a record. It bounds the memory if a quote is never closed."""
 HEAD_LINES = 100
@@ -46,7 +47,8 @@ class CsvTable:
 
     def __init__(self, file: TextIO, key_column: str) -> None:
         self._file = file
-        self._has_warned = False
+        self._has_warned_of_spaces = False
+        self._has_warned_of_point = False
         csv.field_size_limit(TEXT_CHARS_MAX)
         head = list(islice(_read_lines(file), HEAD_LINES))
         self._header = _find_header(head, key_column)
@@ -107,6 +109,7 @@ class CsvTable:
             for cells in rows:
                 if "".join(cells).strip():
                     self._warn_of_spaces(line_number, cells, "".join(row_lines))
+                    self._warn_of_point(line_number, cells)
                     yield line_number, cells
                 line_number += len(row_lines)
                 row_lines.clear()
@@ -140,7 +143,7 @@ class CsvTable:
 
     def _warn_of_spaces(self, line_number: int, cells: list[str], text: str) -> None:
         """Warn once of spaces around a cell without quotes: they can be text, or layout."""
-        if self._has_warned or " " not in text:
+        if self._has_warned_of_spaces or " " not in text:
             return
         for cell in cells[: self._header.width]:
             if cell != cell.strip(" ") and '"{}"'.format(cell.replace('"', '""')) not in text:
@@ -149,7 +152,21 @@ class CsvTable:
                     " too. If they are meant, put the cell in quotes.",
                     file=sys.stderr,
                 )
-                self._has_warned = True
+                self._has_warned_of_spaces = True
+                return
+
+    def _warn_of_point(self, line_number: int, cells: list[str]) -> None:
+        """Warn once of a cell such as 1.000. Spreadsheets write semicolons where the comma is the decimal sign."""
+        if self._has_warned_of_point or self._header.separator != ";":
+            return
+        for cell in map(str.strip, cells):
+            if THOUSANDS_OR_FRACTION.fullmatch(cell):
+                print(
+                    f"warning: line {line_number} has {cell!r}, which a handler reads as the number {float(cell):g}."
+                    f" If it means {cell.replace('.', '')}, save the file without separators of thousands.",
+                    file=sys.stderr,
+                )
+                self._has_warned_of_point = True
                 return
 
 

@@ -274,6 +274,8 @@ def describe_error(error: Exception) -> str:
     message = ": ".join(filter(None, (field_path, problem["msg"])))
     if problem["type"] == "float_type" and problem["input"] is None:
         message += ", not null (JSON has no NaN and no Infinity)"
+    if problem["type"] in ("int_parsing", "float_parsing", "decimal_parsing") and "," in str(problem["input"]):
+        message += " (write numbers without a comma, as in 1234.5)"
     return message
 
 

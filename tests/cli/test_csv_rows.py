@@ -116,6 +116,15 @@ def test_spaces_that_may_be_text_are_kept(capsys: pytest.CaptureFixture[str]) ->
     assert warning.startswith("warning: line 2 has spaces around ' a'")
 
 
+def test_a_point_that_may_separate_thousands_causes_one_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    read("faa,count\nZRH,1.500\nJFK,1.000\n")
+    read("faa;count\nA;1.0\nB;0.125\nC;1234.500\nD;04.01.2027\nE;10.100.100.100\n")
+    assert capsys.readouterr().err == ""
+    assert [row["count"] for row in read("faa;count\nZRH;1.000\nJFK;1.250\n")] == ["1.000", "1.250"]
+    [warning] = capsys.readouterr().err.splitlines()
+    assert warning.startswith("warning: line 2 has '1.000', which a handler reads as the number 1. If it means 1000,")
+
+
 @pytest.mark.parametrize(
     ("content", "reason"),
     [

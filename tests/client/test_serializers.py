@@ -32,7 +32,7 @@ from pydantic.alias_generators import to_camel
 from redbroker.app.values.encoding import cached_serializer
 from redbroker.base.differences import describe_difference
 from redbroker.client.errors import DeserializationError
-from redbroker.client.serializers import BYTES, JSON, STR, decode_record, make_serializer
+from redbroker.client.serializers import BYTES, JSON, STR, decode_record, describe_error, make_serializer
 from redbroker.client.types import ConsumerRecord
 from tests.support.repetitions import quick_and_long
 
@@ -408,3 +408,11 @@ class ShippedRow:
 def test_each_member_of_a_union_has_its_own_empty_cells(union: Any) -> None:
     assert decode_row(union, type="paid", coupon="", note="") == PaidRow(type="paid", coupon=None, note=None)
     assert decode_row(union, type="shipped", coupon="", note="") == ShippedRow("shipped", None, "")
+
+
+@pytest.mark.parametrize("number_type", [int, float, Decimal])
+@pytest.mark.parametrize(("data", "has_advice"), [(b'"19,90"', True), (b'"many"', False)])
+def test_the_error_for_a_number_with_a_comma_has_the_fix(number_type: type, data: bytes, has_advice: bool) -> None:
+    with pytest.raises(ValidationError) as raised:
+        make_serializer(number_type).decode(data)
+    assert ("without a comma" in describe_error(raised.value)) is has_advice
