@@ -11,7 +11,7 @@ import re
 import sys
 import time
 from ast import literal_eval
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -157,6 +157,9 @@ def command(
             return await produce(CsvInput(table, headers, partition), total=None, unit="records")
 
     async def produce(source: Input, *, total: int | None, unit: str) -> int:
+        # Before the connection, because an import would block the event loop while its timeout runs.
+        from redbroker.app.checking.known_readers import load_known_readers
+
         async with open_producer(settings, acks, codec) as (cluster, producer):
             with show_progress(f"produce {name}", total=total, unit=unit) as advance:
                 return await send_input(
@@ -165,7 +168,7 @@ def command(
                     cluster=cluster,
                     producer=producer,
                     advance=advance,
-                    is_checked=not unchecked,
+                    load_readers=None if unchecked else load_known_readers,
                 )
 
     started_s = time.monotonic()
@@ -214,14 +217,20 @@ async def open_producer(settings: Settings, acks: str, codec: str) -> AsyncItera
 
 
 async def send_input(
-    source: Input, *, topic_name: str, cluster: Cluster, producer: AnyProducer, advance: Progress, is_checked: bool
+    source: Input,
+    *,
+    topic_name: str,
+    cluster: Cluster,
+    producer: AnyProducer,
+    advance: Progress,
+    load_readers: Callable[[Cluster, str], Awaitable[KnownReaders]] | None,
 ) -> int:
     """Send all records of an input to a topic, which is created if necessary. Return the number of records.
 
     A `UsageError` or `KafkaError` gets a note that says what is stored, and at which line the user can continue.
-    `is_checked`: refuse a record that a running group cannot decode.
+    With `load_readers`, a record that a running group cannot decode is refused.
     """
-    from redbroker.app.checking.known_readers import KnownReaders, load_known_readers
+    from redbroker.app.checking.known_readers import KnownReaders
 
     count = 0
     next_line = 1  # the first line after the chunks that are stored completely
@@ -231,7 +240,7 @@ async def send_input(
     topic = await cluster.find_topic(topic_name)
     try:
         planned_topic = topic or await plan_topic(topic_name, cluster)
-        readers = await load_known_readers(cluster, topic_name) if topic and is_checked else KnownReaders()
+        readers = await load_readers(cluster, topic_name) if topic and load_readers else KnownReaders()
         if source.are_limits_checked_first(topic_exists=topic is not None) or (readers and source.has_end):
             chunks = check_then_read(source, planned_topic, readers, advance, topic_exists=topic is not None)
         else:
