@@ -25,6 +25,14 @@ FINISH_S = 1.0
 Step = Callable[[], Awaitable[object]]
 
 
+def start_own_task[T](work: Coroutine[Any, Any, T], context: contextvars.Context | None = None) -> asyncio.Task[T]:
+    """Run background work in a task that the program's task factory does not see.
+
+    Sentry's factory gives each task a span, and Python warns if such a task is cancelled before it has begun.
+    """
+    return asyncio.Task(work, loop=asyncio.get_running_loop(), context=context)
+
+
 class TaskSet(set[asyncio.Task[Any]]):
     """A set of running tasks, from which each task is removed when it ends.
 
@@ -89,7 +97,7 @@ class Bookkeeping:
             log.debug("A step of the bookkeeping is dropped, because too many are pending.")
             return False
         work = self._run(step, self._last_tasks.get(key), delay_s)
-        task = self._tasks.keep(asyncio.create_task(work, context=self._context.copy()))
+        task = self._tasks.keep(start_own_task(work, self._context.copy()))
         task.add_done_callback(partial(self._forget, key, size))
         self._size += size
         if key is not None:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from redbroker.base.anyio_scopes import shield_from_scopes
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ class Lifetime(contextlib.AsyncExitStack):
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the end. An unexpected error is logged; only this work stops."""
-        task = asyncio.create_task(work, context=self._context.copy())
+        task = start_own_task(work, self._context.copy())
 
         def log_failure(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and (error := task.exception()):

@@ -28,7 +28,7 @@ from redbroker.app.hosting.storage_outage import StorageOutage
 from redbroker.app.hosting.waiting_health import describe_waiting_subscriptions
 from redbroker.app.sending.late_start import LateStart, is_server_process
 from redbroker.app.topics.creation import AppTopics
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import IMPORT_LOCK
@@ -253,7 +253,7 @@ class Instance:
             return
         if self.is_connected:
             self._counters.note_end(error)
-        explaining = asyncio.create_task(self._explain_slow_stop())
+        explaining = start_own_task(self._explain_slow_stop())
         try:
             await stack.aclose()
         finally:
@@ -424,8 +424,8 @@ class Instance:
         if self._is_service:
             self._counters.begin_run(self._list_declared_reads())
             stack.push(lambda _type, error, _trace: self._counters.note_end(error))
-        stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._sending_watch.run()))
-        stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._storage_outage.run()))
+        stack.push_async_callback(cancel_and_wait, start_own_task(self._sending_watch.run()))
+        stack.push_async_callback(cancel_and_wait, start_own_task(self._storage_outage.run()))
         queues = [queue.options for queue in declared.queues.values()]
         self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
         self.producer._state.find_or_create_topic = self.topics.find_or_create
@@ -581,7 +581,7 @@ class Instance:
         self.connection._wait_for_owner = partial(self._sender.wait_for_start, timeout_s=0)
         stack.callback(setattr, self.connection, "_wait_for_owner", None)
         stack.push_async_callback(self.stop_runners)
-        working = asyncio.create_task(self._work_late(late_start))
+        working = start_own_task(self._work_late(late_start))
         stack.push_async_callback(self._stop_late_work, late_start, working)
         await late_start.is_released.wait()  # until the hooks have run or failed, or one has waited too long
         self.supervisor.raise_if_failed()

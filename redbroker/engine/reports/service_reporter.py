@@ -9,7 +9,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
 from typing import Literal, NamedTuple
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat
 from redbroker.base.troubles import LASTING_S, Troubles
@@ -172,7 +172,7 @@ class ServiceReporter:
 
     def start(self) -> None:
         """Begin to report."""
-        self._task = asyncio.create_task(self._run())
+        self._task = start_own_task(self._run())
 
     async def report_start(self) -> None:
         """Report now, because the process may be killed before the first look. It does nothing without `start`."""

@@ -14,7 +14,7 @@ from typing import Any, Protocol, Self
 
 from redbroker.app.calls.threads import Threads
 from redbroker.app.calls.untraced import untraced
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.features.outbox.connection import Rows, SqlConnection
 from redbroker.features.outbox.connector import Connector
 from redbroker.features.outbox.dialects import check_dialect
@@ -188,7 +188,7 @@ class Statements:
         is_planned = self._release_task is not None and not self._release_task.done()
         if not is_planned and self._connector.needs_release:
             # The caller's context may belong to a handler, or lead to the thread and the connection of a test.
-            self._release_task = asyncio.create_task(self._release_later(), context=contextvars.Context())
+            self._release_task = start_own_task(self._release_later(), context=contextvars.Context())
 
     async def _release_later(self) -> None:
         await asyncio.sleep(KEEP_S)

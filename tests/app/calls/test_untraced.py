@@ -84,3 +84,22 @@ def test_sentry_sees_the_row_of_a_handler_with_an_inbox_in_django(valkey: Server
     """
     *before_calls, _ = run_django(create_database(postgres), program).split("billed")
     assert ["redbroker_inbox (id, expires_ms)" in output for output in before_calls] == [True] * 3
+
+
+def test_a_short_run_gives_no_warning_with_the_asyncio_integration_of_sentry(valkey: Server) -> None:
+    program = """
+import asyncio, sys, sentry_sdk, redbroker
+from sentry_sdk.integrations.asyncio import AsyncioIntegration
+
+async def main():
+    sentry_sdk.init(release="1", auto_enabling_integrations=False, integrations=[AsyncioIntegration()])
+    async with redbroker.RedBroker(sys.argv[1]):
+        task = asyncio.create_task(asyncio.sleep(0))
+        assert "Sentry" in task.get_name()  # it still sees the program's tasks
+    await task
+
+asyncio.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", program, valkey.url], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert "never awaited" not in done.stderr
