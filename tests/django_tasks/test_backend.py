@@ -23,6 +23,10 @@ def test_without_a_server() -> None:
     assert start("django test project.cases.InMemory").wait(100) == 0
 
 
+def test_with_threads_that_wait(valkey: Server) -> None:
+    assert start("django test project.cases.WithThreads", valkey.url).wait(100) == 0
+
+
 def test_through_the_outbox() -> None:
     assert start("django test project.outbox_cases", settings="project.outbox_settings").wait(100) == 0
 

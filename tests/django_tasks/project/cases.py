@@ -1,5 +1,6 @@
 """The tests of the project. Django's settings are global, so test_backend.py runs them in another process."""
 
+import asyncio
 import faulthandler
 import json
 import sys
@@ -29,8 +30,11 @@ from .tasks import (
     hang_in_thread,
     hourly,
     no_task,
+    released,
     second_time,
     seen,
+    wait_alone,
+    wait_too_long,
 )
 
 backend = tasks.default_task_backend
@@ -188,6 +192,29 @@ class WithWorker(SimpleTestCase):
         assert in_child.errors[0].exception_class is SoftTimeout
         assert in_thread.status == "FAILED" and "hang_in_thread took longer" in in_thread.errors[0].traceback
         assert in_thread.errors[0].exception_class is TimeoutError
+
+
+class WithThreads(SimpleTestCase):
+    def test_limits_of_tasks_whose_threads_wait(self):
+        def receive(task_result, **_):
+            finished_ids.append(task_result.id)
+
+        def send_and_release():
+            late = wait_too_long.enqueue()
+            alone = [wait_alone.enqueue(number) for number in range(2)]
+            wait_until(lambda: seen and (late.refresh() or late.status == "FAILED"), 60)
+            assert len(seen) == 1
+            released.set()
+            wait_until(lambda: all(result.refresh() or result.is_finished for result in alone), 60)
+            assert sorted(finished_ids) == sorted(result.id for result in alone)
+
+        async def work():
+            async with backend.app:
+                await asyncio.to_thread(send_and_release)
+
+        finished_ids = []
+        signals.task_finished.connect(receive)
+        asyncio.run(work())
 
 
 class WithProcesses(SimpleTestCase):

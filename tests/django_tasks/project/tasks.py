@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 import time
 
 from django import tasks
@@ -9,6 +10,7 @@ from django import tasks
 from redbroker import Retry, TryAgain
 
 seen = []
+released = threading.Event()
 
 
 def no_task(*args, **kwargs):
@@ -71,3 +73,14 @@ def hang_in_child():
 @tasks.task(rate="1/h", expires="90m", result="3d")
 def hourly(number):
     seen.append(number)
+
+
+@tasks.task(timeout_s=0.2)
+def wait_too_long():
+    released.wait(60)
+
+
+@tasks.task(max_running=1)
+def wait_alone(number):
+    seen.append(number)
+    released.wait(60)
