@@ -114,6 +114,7 @@ ONE_SEND = (
 TYPED_ROWS = {
     ("rate", "async"): "a backlog, `async def`",
     ("rate", "def"): "a backlog, `def`",
+    ("rate", "send"): "a backlog, with `await send`",
     ("p50", "async"): "a lone event, `async def`, p50",
     ("p50", "def"): "a lone event, `def`, p50",
 }

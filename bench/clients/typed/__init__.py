@@ -49,6 +49,9 @@ async def bill_async(order: Order) -> Invoice:
 
 
 HANDLERS = {"async": bill_async, "def": bill}
+"""The handlers that return their result."""
+KINDS = (*HANDLERS, "send")
+"""The last kind of handler sends its result itself, and awaits that."""
 
 
 class Client(Protocol):

@@ -12,9 +12,8 @@ from faststream import AckPolicy, FastStream
 from faststream.redis import RedisBroker, StreamSub
 from redis.asyncio import Redis
 
-from bench.clients.typed import HANDLERS, Invoice, Order, take_turns
+from bench.clients.typed import HANDLERS, KINDS, Invoice, Order, bill, take_turns
 
-KINDS = ("async", "def")
 STREAMS = 6
 """The orders are spread over as many streams as RedBroker has partitions."""
 
@@ -52,8 +51,12 @@ class Shop:
 async def serve(url: str) -> None:
     """Run the handlers until SIGTERM."""
     broker = RedisBroker(url, logger=None)
-    for kind in KINDS:
-        handler = broker.publisher(stream=f"invoices-{kind}")(HANDLERS[kind])
+
+    async def send_invoice(order: Order) -> None:
+        await broker.publish(bill(order), stream="invoices-send")
+
+    handlers = {kind: broker.publisher(stream=f"invoices-{kind}")(handler) for kind, handler in HANDLERS.items()}
+    for kind, handler in {**handlers, "send": send_invoice}.items():
         for number in range(STREAMS):
             orders = StreamSub(f"orders-{kind}-{number}", group=kind, consumer="only", last_id="0")
             broker.subscriber(stream=orders, ack_policy=AckPolicy.NACK_ON_ERROR)(handler)

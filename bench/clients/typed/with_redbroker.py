@@ -6,7 +6,7 @@ import sys
 
 import uvloop
 
-from bench.clients.typed import HANDLERS, Invoice, Order, take_turns
+from bench.clients.typed import HANDLERS, KINDS, Invoice, Order, bill, take_turns
 from redbroker import Consumer, RedBroker, TopicPartition
 
 PARTITIONS = 6
@@ -48,13 +48,19 @@ def serve(url: str) -> None:
     for kind, handler in HANDLERS.items():
         shop = Shop(app, url, kind)
         shop.orders.subscribe(group=kind, to=shop.invoices)(handler)
+    sending_shop = Shop(app, url, "send")
+
+    @sending_shop.orders.subscribe(group="send")
+    async def send_invoice(order: Order) -> None:
+        await sending_shop.invoices.send(bill(order), key=order.customer)
+
     app.run()
 
 
 async def run_client(url: str, service_pid: int) -> None:
     """Take turns until the input ends."""
     app = RedBroker(url)
-    shops = {kind: Shop(app, url, kind) for kind in HANDLERS}
+    shops = {kind: Shop(app, url, kind) for kind in KINDS}
     async with app.sending(), contextlib.AsyncExitStack() as stack:
         for shop in shops.values():
             await stack.enter_async_context(shop.consumer)
