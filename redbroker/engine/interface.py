@@ -78,13 +78,17 @@ class Fetches(Protocol):
     `read` returns None for each read whose response has not arrived yet. The caller then calls `wait`, and reads again.
     If another read has returned records, the caller reads again without `wait`.
 
-    `wait` returns the results that have come with a notification, by the index of their read. The caller may drop them.
+    `wait` calls `take` with each result that comes with a notification, and with the index of its read. If that returns
+    True, the wait continues behind this result. Otherwise it ends.
     """
 
     async def read(self, reads: Sequence[Read], max_bytes: int) -> Sequence[ReadResult | KafkaError | None]: ...
     async def wait(
-        self, reads: Sequence[tuple[Read, ReadResult | None]], timeout_s: float
-    ) -> dict[int, ReadResult]: ...
+        self,
+        reads: Sequence[tuple[Read, ReadResult | None]],
+        timeout_s: float,
+        take: Callable[[int, ReadResult], bool],
+    ) -> None: ...
 
 
 class ClientLog(Protocol):

@@ -35,6 +35,7 @@ RETAINED_S = 1.0
 """A new waiter counts the last notification if it is at most this old: the notification may have arrived during the
 caller's last read. An older one is part of that read, or void because a failover has truncated the log.
 """
+Take = Callable[[bytes], int | None]
 
 
 class Waiter:
@@ -83,6 +84,32 @@ class WaitingTask(Waiter):
         """End the wait."""
         if not self.woken.done():
             self.woken.set_result(result)
+
+
+class TakingTask(WaitingTask):
+    """A waiting task that first offers each notification to `take`, and goes on waiting if that has dealt with it.
+
+    `take` gets the channel. It returns the counter up to which the reader has now seen everything, or None.
+    """
+
+    __slots__ = ("_take",)
+    seen_counters: dict[bytes, int]
+
+    def __init__(self, seen_counters: Mapping[bytes, int], required_growth: int, take: Take) -> None:
+        super().__init__(dict(seen_counters), required_growth)
+        self._take = take
+
+    def note_counter(self, channel: bytes, counter: int) -> None:
+        """Offer a notification in the next iteration of the event loop, when the message behind it has arrived."""
+        if not self.woken.done():  # so each offer comes before the task continues
+            self.woken.get_loop().call_soon(self._offer, channel, counter)
+
+    def _offer(self, channel: bytes, counter: int) -> None:
+        if self.woken.cancelled():
+            return
+        if counter > self.seen_counters[channel] and (taken_counter := self._take(channel)) is not None:
+            self.seen_counters[channel] = taken_counter
+        super().note_counter(channel, counter)
 
 
 class Channel:
@@ -143,16 +170,21 @@ class Notifications:
 
     # --- for readers ---------------------------------------------------------------------------------------------
 
-    async def wait(self, seen_counters: Mapping[bytes, int], required_growth: int, timeout_s: float) -> bool:
+    async def wait(
+        self, seen_counters: Mapping[bytes, int], required_growth: int, timeout_s: float, take: Take | None = None
+    ) -> bool:
         """Wait until the counters of some channels have grown by `required_growth` in total.
 
         Each notification carries a counter, such as the bytes ever appended to a partition. `seen_counters` maps each
-        channel to the counter that the caller last saw.
+        channel to the counter that the caller last saw. What `take` deals with does not count: see `TakingTask`.
 
         Return False at the timeout, and otherwise True. True may come too early: when a subscription begins or breaks,
         notifications can be lost. So the caller reads and, if necessary, waits again.
         """
-        waiter = WaitingTask(seen_counters, required_growth)
+        if take is None:
+            waiter = WaitingTask(seen_counters, required_growth)
+        else:
+            waiter = TakingTask(seen_counters, required_growth, take)
         timer = self._loop.call_later(timeout_s, waiter.wake, False)
         try:
             self.enter(waiter)

@@ -89,7 +89,8 @@ class FetchBuffer:
         state and the number of bytes that it had buffered before. If a partition has a stored error, that error is
         raised; with `raising=False`, the partition is skipped instead.
         """
-        for partition, state in list(self._partitions.items()):
+        waiting = [state for state in self._partitions.values() if state.batches or state.set_aside or state.error]
+        for state in waiting:
             if not state.fetchable:
                 continue
             error = state.error
@@ -100,10 +101,8 @@ class FetchBuffer:
                 if error.code in ACCESS_ERRORS:  # raise it only once: the permission may be granted later
                     state.error = None
                 raise error
-            if not state.batches and state.set_aside is None:
-                continue
             # Move the partition to the end of the dict, so that the next call tries the others first.
-            self._partitions[partition] = self._partitions.pop(partition)
+            self._partitions[state.partition] = self._partitions.pop(state.partition)
             bytes_before = state.buffered_bytes
             filled = self._fill_from(state)
             state.progress_s = time.monotonic()

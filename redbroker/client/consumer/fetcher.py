@@ -452,22 +452,27 @@ class Fetcher:
         free_bytes: int,
         wait_s: float,
     ) -> None:
-        """Wait until one of these reads may have new records, and buffer those that come with the notification.
+        """Buffer the records that come with notifications, until one of these reads must be repeated, or for `wait_s`.
 
-        The three lists have an element for each partition. The caller gets such records before anything is read again.
-        Records that do not fit into `free_bytes`, or whose partition has had a seek, are dropped: reads fetch them.
+        The three lists have an element for each partition. Records that do not fit into `free_bytes`, or whose
+        partition has had a seek, are dropped: reads fetch them.
         """
-        published = await self._fetches.wait(reads, wait_s)
-        for index, result in published.items():
+        partition_bytes = self.partition_bytes
+
+        def take(index: int, result: ReadResult) -> bool:
+            nonlocal free_bytes
             state = states[index]
-            if result.nbytes < free_bytes and self._is_current(state, versions[index]):
-                free_bytes -= result.nbytes
-                self._buffer_result(state, result)
-                self.last_error = None
-                self.arrived.set()
-        if published:
-            # Let the caller go first, for `CALLER_ITERATIONS` of the event loop. The end of `Wakeup.wait` takes two.
-            await asyncio.sleep(0)
+            if result.nbytes >= free_bytes or not self._is_current(state, versions[index]):
+                return False
+            free_bytes -= result.nbytes
+            self._buffer_result(state, result)
+            self.last_error = None
+            self.arrived.set()
+            read, _ = reads[index]
+            has_same_configs = self._engine.topics.get(read.topic.name) is read.topic
+            return has_same_configs and _wants_records(state, partition_bytes)
+
+        await self._fetches.wait(reads, wait_s, take)
 
     def _is_current(self, state: PartitionState, version: int) -> bool:
         """Return whether there was no seek or rebalance since a partition had this version."""
@@ -490,9 +495,7 @@ class Fetcher:
             state
             for state in self._partitions.values()
             if state.has_position
-            and state.fetchable
-            and state.error is None
-            and 2 * state.buffered_bytes < partition_bytes
+            and _wants_records(state, partition_bytes)
             and state.retry_s <= now_s
             and (state.topic is not None or self._resolve_topic(state))
         ]
@@ -717,6 +720,11 @@ class Fetcher:
             state.confirmed = CommitReach.without_note(min(state.confirmed.offset, end.end_offset))
         else:
             await self._lose_position(state, "a restart or failover truncated the log to an unknown offset")
+
+
+def _wants_records(state: PartitionState, partition_bytes: int) -> bool:
+    """Return whether a partition may be fetched, and has buffered less than half of `partition_bytes`."""
+    return state.fetchable and state.error is None and 2 * state.buffered_bytes < partition_bytes
 
 
 async def _yield_if_caught_up(states: list[PartitionState]) -> None:

@@ -76,12 +76,12 @@ class RemoteFetches:
         self._arrived.clear()
         return [results.get(_get_position(read)) for read in reads]
 
-    async def wait(self, reads: Sequence[tuple[Read, ReadResult | None]], timeout_s: float) -> dict[int, ReadResult]:
+    async def wait(self, reads: Sequence[tuple[Read, ReadResult | None]], timeout_s: float, take: object) -> None:
         """Start requests for the reads that have neither a request nor a result, then wait until any request ends.
 
         Each read comes with its last result, or None. If all reads of a leader have just found nothing, and a request
         to it is about to end, they are not sent yet: the next call requests all of them together.
-        After `timeout_s`, it returns without an error. It returns no results, because `read` takes them.
+        After `timeout_s`, it returns without an error. It never calls `take`, because `read` returns all results.
         """
         reads_by_leader = self._group_unrequested(reads)
         idle_positions = {_get_position(read) for read, result in reads if result is not None}
@@ -95,7 +95,6 @@ class RemoteFetches:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._arrived.wait()
-        return {}
 
     def _group_unrequested(
         self, reads: Sequence[tuple[Read, ReadResult | None]]

@@ -4,13 +4,13 @@ A consumer that has read everything waits for a notification, and then reads. Fo
 needed: append.lua publishes the batch behind the notification.
 
     read ── no records ─► wait ─► notification ─► read ── XRANGE
-                                  └─ and the batch: wait returns it, without a request
+                                  └─ and the batch: the consumer takes it, and the same wait continues
 
 Pub/sub can lose messages, so a published batch is only a shortcut. It is used if it directly continues the consumer's
 last read, in the same topic and leader epoch. In all other cases, Redis is asked.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.engine.log.partitions import StoredBatch
@@ -28,7 +28,12 @@ class FollowedLog(Protocol):
         self, reads: Sequence[Read], *, max_bytes: int, allow_cached: bool, allow_arriving: bool
     ) -> list[ReadResult | KafkaError]: ...
     async def wait(
-        self, reads: Sequence[tuple[Read, ReadResult]], missing_bytes: int, timeout_s: float
+        self,
+        reads: Sequence[tuple[Read, ReadResult]],
+        missing_bytes: int,
+        timeout_s: float,
+        *,
+        take: Callable[[int], int | None],
     ) -> Sequence[int]: ...
     def read_published(self, read: Read, last_result: ReadResult) -> ReadResult | None: ...
 
@@ -43,18 +48,21 @@ class LogFetches:
         """Return the records that are available now, without waiting for new ones or for the bucket."""
         return await self._log.read(reads, max_bytes=max_bytes, allow_cached=True, allow_arriving=True)
 
-    async def wait(self, reads: Sequence[tuple[Read, Any]], timeout_s: float) -> dict[int, ReadResult]:
-        """Wait until one of these reads may have new records, at most `timeout_s`.
+    async def wait(
+        self, reads: Sequence[tuple[Read, Any]], timeout_s: float, take: Callable[[int, ReadResult], bool]
+    ) -> None:
+        """Wait until one of these reads may have new records that `take` has not got, at most `timeout_s`."""
+        next_reads = list(reads)
 
-        Return the results that were published with the notifications, by the index of their read.
-        """
-        published = {}
-        for index in await self._log.wait(reads, missing_bytes=1, timeout_s=timeout_s):
-            read, last_result = reads[index]
+        def take_published(index: int) -> int | None:
+            read, last_result = next_reads[index]
             result = self._log.read_published(read, last_result)
-            if result is not None:
-                published[index] = result
-        return published
+            if result is None or not take(index, result):
+                return None
+            next_reads[index] = read._replace(offset=result.high_watermark), result
+            return result.written
+
+        await self._log.wait(reads, missing_bytes=1, timeout_s=timeout_s, take=take_published)
 
 
 def parse_published(message: bytes, read: Read, last_result: ReadResult) -> ReadResult | None:

@@ -461,8 +461,8 @@ class Log:
     def read_published(self, read: Read, last_result: ReadResult) -> ReadResult | None:
         """Return the batch that was published with the last notification, or None if Redis must be asked.
 
-        Call it after a `wait` for `read`, whose `last_result` had no records. The cached state of the log advances as
-        in a read.
+        Call it during a `wait` for `read`, whose `last_result` has reached the end. The cached state of the log
+        advances as in a read.
 
         A batch is published before replicas have it. So with replicas, the high watermark must have passed it.
         """
@@ -514,12 +514,16 @@ class Log:
         missing_bytes: int,
         timeout_s: float,
         also: Mapping[bytes, int] = NO_CHANNELS,
+        take: Callable[[int], int | None] | None = None,
     ) -> Sequence[int]:
         """Wait until `missing_bytes` were appended to all these partitions together.
 
         `reads` has each read with its last result. A read_committed reader that has stopped at an open transaction is
         woken only by a transaction marker. The wait also ends when requested records arrive from the bucket. `also` has
         more pub/sub channels that can end the wait, each with the last counter that the caller has seen on it.
+
+        `take` is called with the index of a read whose log has grown. If it has got the new records, it returns the
+        `written` after them, and the wait continues from there. It cannot be combined with `also`.
 
         Return the indexes of the reads that may have new records; a read can still find none. At the timeout, return an
         empty sequence.
@@ -535,7 +539,9 @@ class Log:
             else:
                 counters[partition.keys.tail] = result.written
         all_counters = {**counters, **also} if also else counters
-        waiting = self._notifications.wait(all_counters, missing_bytes, timeout_s)
+        indexes = {channel: index for index, channel in enumerate(counters)}
+        take_channel = None if take is None else lambda channel: take(indexes[channel])
+        waiting = self._notifications.wait(all_counters, missing_bytes, timeout_s, take_channel)
         arriving = {index: result.arriving for index, (_, result) in enumerate(reads) if result.arriving is not None}
         if arriving:
             was_woken = await _wait_for_any(waiting, arriving.values())
@@ -547,9 +553,7 @@ class Log:
         if arrived:
             return arrived
         moved = [
-            index
-            for index, channel in enumerate(counters)
-            if self._notifications.has_advanced(channel, counters[channel])
+            index for channel, index in indexes.items() if self._notifications.has_advanced(channel, counters[channel])
         ]
         # If no channel has advanced, notifications may have been missed. Then any of the reads may have new records.
         return moved or range(len(counters))

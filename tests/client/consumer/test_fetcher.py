@@ -90,14 +90,16 @@ async def test_a_published_batch_is_polled_unless_the_position_has_changed(
     published_values = []
     wait = LogFetches.wait
 
-    async def seek_after_wait(fetches: LogFetches, *arguments: Any) -> dict[int, ReadResult]:
-        published = await wait(fetches, *arguments)
-        published_values.extend(published.values())
-        if published and seeks and len(published_values) == 1:
-            consumer._partitions[FIRST].seek(0)  # as a truncation does, without waking the fetcher
-        return published
+    async def seek_during_wait(fetches: LogFetches, reads: Any, timeout_s: float, take: Any) -> None:
+        def seek_and_take(index: int, result: ReadResult) -> bool:
+            published_values.append(result)
+            if seeks and len(published_values) == 1:
+                consumer._partitions[FIRST].seek(0)  # as a truncation does, without waking the fetcher
+            return take(index, result)
 
-    monkeypatch.setattr(LogFetches, "wait", seek_after_wait)
+        await wait(fetches, reads, timeout_s, seek_and_take)
+
+    monkeypatch.setattr(LogFetches, "wait", seek_during_wait)
     async with reader(connection, "orders") as consumer, Producer(connection.settings.storage_url) as producer:
         assert await values(consumer, 1) == [b"old"]
         expected = [b"old"] if seeks else []

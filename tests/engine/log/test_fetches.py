@@ -1,5 +1,6 @@
 """A consumer that takes batches from notifications gets what a read from Redis returns."""
 
+import asyncio
 import random
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine.log.log import Appended, Log, Read
+from redbroker.engine.log.log import Appended, Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
 from tests.engine.log.logs import a_batch, calls, log_at, log_on, put
@@ -52,6 +53,17 @@ class Reader:
         while (await self.fetch()).batches:
             pass
 
+    async def wait(self, reads: list[Any], timeout_s: float) -> dict[int, ReadResult]:
+        """Wait once, and return the first published result of each read."""
+        published = {}
+
+        def take(index: int, result: ReadResult) -> bool:
+            published[index] = result
+            return False
+
+        await self.fetches.wait(reads, timeout_s, take)
+        return published
+
     async def fetch_after_wait(self) -> Any:
         """Read again, after all messages that Redis has published so far have arrived."""
         notifications = self.log._notifications
@@ -59,7 +71,7 @@ class Reader:
         notifications.watch(later_channel)
         await until(lambda: notifications.get_subscription(later_channel))
         notifications.release(later_channel)
-        published = await self.fetches.wait([(self.read, self.last_result)], timeout_s=0.001)
+        published = await self.wait([(self.read, self.last_result)], timeout_s=0.001)
         return self.advance(published[0]) if published else await self.fetch()
 
 
@@ -108,6 +120,25 @@ async def test_small_batches_need_no_request(valkey: Server, log: Log, topic: To
     assert (calls(valkey, "evalsha") - 3, calls(valkey, "xrange")) == before
 
 
+async def test_one_wait_takes_small_batches_until_one_needs_a_read(log: Log, topic: Topic, reader: Reader) -> None:
+    taken: list[ReadResult] = []
+
+    def take(index: int, result: ReadResult) -> bool:
+        taken.append(result)
+        return True
+
+    waiting = asyncio.create_task(reader.fetches.wait([(reader.read, reader.last_result)], 60, take))
+    for count in range(1, 4):
+        await put(log, topic, a_batch())
+        await until(lambda count=count: len(taken) == count)
+    [stored] = await log.read([reader.read], max_bytes=MAX_BYTES)
+    assert [batch for result in taken for batch in result.batches] == stored.batches
+    assert not waiting.done()
+    await put(log, topic, a_batch(size=3_000))
+    await until(waiting.done)
+    assert len(taken) == 3
+
+
 async def test_no_batch_is_skipped_if_several_arrive(log: Log, topic: Topic, reader: Reader) -> None:
     for size in (10, 3_000, 10):
         await put(log, topic, a_batch(size=size))
@@ -145,7 +176,7 @@ async def test_a_reader_that_needs_replicas_takes_no_published_batch(
 
 
 @pytest.mark.parametrize("has_large_batch", [False, True])
-async def test_a_wait_returns_the_published_batches_and_leaves_the_others_to_a_read(
+async def test_a_wait_offers_the_published_batches_and_leaves_the_others_to_a_read(
     log: Log, topic: Topic, reader: Reader, has_large_batch: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("redbroker.engine.notifications.RETAINED_S", 600)
@@ -159,7 +190,7 @@ async def test_a_wait_returns_the_published_batches_and_leaves_the_others_to_a_r
         await put(log, topic, a_batch(size=3_000), partition=1)
     await put(log, topic, a_batch())
     await until(lambda: notifications.get_batch(reader.channel))
-    published = await reader.fetches.wait(list(zip(reads, empty_results, strict=True)), timeout_s=5)
+    published = await reader.wait(list(zip(reads, empty_results, strict=True)), timeout_s=5)
     other, own = await log.read(reads, max_bytes=MAX_BYTES)
     assert published == {1: own}
     assert await reader.fetches.read(reads, MAX_BYTES) == [other, own]

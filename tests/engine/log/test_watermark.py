@@ -103,13 +103,17 @@ async def many_readers(master: Server, topic: Topic, count: int = 8) -> AsyncIte
     """Let processes follow partition 0 as consumers of the SDK do. Yield the offsets that each has received."""
 
     async def follow(log: Log, offsets: list[int]) -> None:
+        def take(index: int, result: ReadResult) -> bool:
+            offsets.extend(batch.base_offset for batch in result.batches)
+            return True
+
         fetches = log.create_fetches()
         while True:
             read = Read(topic, 0, len(offsets), 1 << 20)
             [result] = await fetches.read([read], 1 << 20)
+            take(0, result)
             if not result.batches:
-                result = (await fetches.wait([(read, result)], 60)).get(0, result)
-            offsets += [batch.base_offset for batch in result.batches]
+                await fetches.wait([(read, result)], 60, take)
 
     received: list[list[int]] = [[] for _ in range(count)]
     async with contextlib.AsyncExitStack() as stack:

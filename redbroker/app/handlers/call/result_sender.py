@@ -143,6 +143,7 @@ class ResultSender:
             result.queued.producer_state.gather(topic)
         else:
             result.queued.producer_state.stop_gathering(topic)
+            result.queued.producer_state.send_if_alone()
 
     async def _wait_for_turn(self, result: PendingResult, previous: PendingResult | None) -> None:
         """Wait until the `previous` result of the partition has ended. Raises `NotDone` if this one must run again."""
