@@ -89,14 +89,9 @@ def parse_history(record: ConsumerRecord) -> History:
 
 def _build_first_history(record: ConsumerRecord) -> History:
     """Return the history of a record that has no attempts, and is its own origin."""
-    return History(
-        attempts=0,
-        due_ms=0,
-        topic=record.topic,
-        partition=record.partition,
-        offset=record.offset,
-        timestamp_ms=max(0, record.timestamp_ms),
-    )
+    # This runs for each record, and the constructor takes several times as long.
+    fields = (0, 0, record.topic, record.partition, record.offset, max(0, record.timestamp_ms), "")
+    return tuple.__new__(History, fields)
 
 
 def parse_origin(record: ConsumerRecord) -> History:

@@ -6,6 +6,7 @@ Consumer.getmany ──► a retry that is not due: pause its partition until th
                  └──► any other: Executor
 """
 
+import asyncio
 from collections.abc import Callable, Iterable, Mapping
 
 from redbroker.app.handlers.commit.commits import SubscriptionCommits
@@ -104,6 +105,8 @@ class RecordReader:
                 await self._buffer.wait_for_space()
             for record in records:
                 await self._submit_if_due(record)
+            if len(records) == 1:  # its call goes first
+                await asyncio.sleep(0)
             self._apply_read_limits()
             await self._begin_commits_without_records()
 

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+SESSION_CHECK_S = 0.001
+"""A valid session is not checked again for so long. Handlers ask twice for each record."""
 SPREAD_S = 0.005
 """After a change, processes send their heartbeats within this time, and not all at once."""
 RETRY_S = 0.1
@@ -125,6 +127,7 @@ class Membership:
         self._to_reassign: set[TopicPartition] = set()
         self._topic_names: dict[str, str] = {}  # topic names by ID, also of deleted topics
         self._confirmed_s = 0.0  # send time of the last heartbeat with a response
+        self._next_session_check_s = 0.0
         self._warned_s = -1.0  # `_confirmed_s` at the last warning about the session
         self._waits_since_s: float | None = None  # None unless it waits for other members
         self._wait_level = logging.NOTSET  # of the last log line about this wait
@@ -161,8 +164,14 @@ class Membership:
         """Whether the session may have ended: by its timeout, or because others took this process for dead."""
         if not self._confirmed_s:  # no heartbeat has succeeded yet
             return False
-        silent_s = asyncio.get_running_loop().time() - self._confirmed_s
-        return silent_s > self._session_s or self._presence.may_have_lost(silent_s)
+        now_s = asyncio.get_running_loop().time()
+        if now_s < self._next_session_check_s:
+            return False
+        silent_s = now_s - self._confirmed_s
+        if silent_s > self._session_s or self._presence.may_have_lost(silent_s):
+            return True
+        self._next_session_check_s = now_s + SESSION_CHECK_S
+        return False
 
     @property
     def _has_timed_out(self) -> bool:

@@ -49,7 +49,8 @@ class RecordProcessor(Processor):
         if topic.has_schemas:
             await topic.load_schemas(records)
         partition = TopicPartition(record.topic, record.partition)
-        await self._result_sender.wait_if_overdue(partition)  # do not run far ahead of results that are not stored
+        if overdue := self._result_sender.find_overdue(partition):  # do not run far ahead of what is not stored
+            await overdue.wait_for_end()
         await self._confirm_session()
         # After the partition's previous member has died, deliveries count towards `delivery_limit` for a while.
         is_counted = self._commits.counts_delivery(partition, record.offset)

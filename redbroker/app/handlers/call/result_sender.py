@@ -11,7 +11,7 @@ rejects a result, and its record waits for that, they run again after it: see `E
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.handlers.order.partition_work import NotDone
@@ -32,7 +32,7 @@ KEYLESS_IN_A_ROW_MAX = 500
 
 @dataclass(eq=False, slots=True)
 class PendingResult:
-    """The result of a `record` from `partition`. `ended` is set when this record and those before it have ended."""
+    """The result of a `record` from `partition`."""
 
     record: ConsumerRecord
     partition: TopicPartition
@@ -42,7 +42,16 @@ class PendingResult:
     """What the next result of its key depends on."""
     earlier_count: int = 0
     """On how many results of its key it depends, directly or not."""
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    has_ended: bool = False
+    """Whether this record and those before it have ended."""
+    ended: asyncio.Event | None = None
+    """It exists only if a call has had to wait for that. Mostly, results end in their order anyway."""
+
+    async def wait_for_end(self) -> None:
+        """Return when `has_ended` is True."""
+        if not self.has_ended:
+            self.ended = self.ended or asyncio.Event()
+            await self.ended.wait()
 
 
 class ResultSender:
@@ -60,11 +69,10 @@ class ResultSender:
         self._newest: dict[TopicPartition, PendingResult] = {}
         self._newest_of_key: dict[tuple[TopicPartition, Key], PendingResult] = {}
 
-    async def wait_if_overdue(self, partition: TopicPartition) -> None:
-        """If any result has been on its way for over `AHEAD_S`, wait until those of this partition have ended."""
+    def find_overdue(self, partition: TopicPartition) -> PendingResult | None:
+        """If any result has been on its way for over `AHEAD_S`, return the last one of this partition, to wait for."""
         newest = self._newest.get(partition)
-        if newest is not None and self._is_overdue():
-            await newest.ended.wait()
+        return newest if newest is not None and self._is_overdue() else None
 
     async def send(self, result: PendingResult, topic: str, value: Any, key: Any, *, may_run_ahead: bool) -> None:
         """Send a result, and return when it is stored. Raises as `Sender.send` does. In each case, call `end` later.
@@ -74,7 +82,8 @@ class ResultSender:
 
         Raises `NotDone` if the record must run again, because an earlier one of its key waits.
         """
-        await self.wait_if_overdue(result.partition)
+        if overdue := self.find_overdue(result.partition):
+            await overdue.wait_for_end()
         await self._confirm_session()
         self._raise_if_in_vain(result)
         previous = self._newest.get(result.partition)  # the last result of this partition that is still on its way
@@ -116,7 +125,9 @@ class ResultSender:
         """Let the records behind a result go on, because the call of its record ends."""
         if result.queued is None:  # no record has run ahead of it
             return
-        result.ended.set()
+        result.has_ended = True
+        if result.ended is not None:
+            result.ended.set()
         self._pending.pop(result, None)
         if self._newest.get(result.partition) is result:
             del self._newest[result.partition]
@@ -147,8 +158,8 @@ class ResultSender:
 
     async def _wait_for_turn(self, result: PendingResult, previous: PendingResult | None) -> None:
         """Wait until the `previous` result of the partition has ended. Raises `NotDone` if this one must run again."""
-        if previous is not None:
-            await previous.ended.wait()
+        if previous is not None and not previous.has_ended:
+            await previous.wait_for_end()
         self._raise_if_in_vain(result)
 
     def _raise_if_in_vain(self, result: PendingResult) -> None:

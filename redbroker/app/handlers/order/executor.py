@@ -133,6 +133,7 @@ class Executor:
         self._released: set[asyncio.Task[None]] = set()  # they only store a result, and count for no limit
         self._cancelled: set[asyncio.Task[None]] = set()  # by `remove`
         self._call_ended = asyncio.Event()
+        self._failed = asyncio.Event()
 
     # --- state ---------------------------------------------------------------------------------------------------
 
@@ -321,7 +322,9 @@ class Executor:
             _stop_key(call)
         self._released.add(task)
         earlier_count = len(self._running)
-        self._context.copy().run(self._reschedule, work)  # the next call must not inherit what this one has bound
+        # Unless keys wait, only calls can start: the record is not done, so its partition is as full as before.
+        reschedule = self._reschedule if work.backlog.is_after_failure else self._schedule_calls
+        self._context.copy().run(reschedule, work)  # the next call must not inherit what this one has bound
         return len(self._running) > earlier_count
 
     def take_back_later_calls(self) -> None:
@@ -415,8 +418,8 @@ class Executor:
 
     async def wait_for_failure(self) -> None:
         """Wait until a call fails, and raise its exception."""
-        while self.failure is None:
-            await self._wait_for_end_of_call()
+        await self._failed.wait()
+        assert self.failure is not None
         raise self.failure
 
     async def remove(self, partitions: Collection[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
@@ -458,9 +461,7 @@ class Executor:
 
     def _reschedule(self, work: PartitionWork) -> None:
         """Act on a change of a partition: start calls, set its timer, and pause or resume it by how full it is."""
-        if work.may_start():
-            self._scheduled[work] = None  # an ordered set: the partitions that wait for their turn to start a call
-        self._start_calls()
+        self._schedule_calls(work)
         if work.backlog.is_after_failure or self._limits.batch > 1:  # only failed records and batches wait for a time
             self._set_timer(work)
             self._update_full(work)
@@ -483,11 +484,14 @@ class Executor:
             self.full_partitions.remove(partition)
         self._on_full_change(partition)
 
-    def _start_calls(self) -> None:
-        """Start one call for each scheduled partition in turn, until `concurrency` run or none is scheduled.
+    def _schedule_calls(self, changed_work: PartitionWork) -> None:
+        """Schedule a partition if it may start a call. Then start one call for each scheduled partition in turn.
 
-        Released calls do not count: their handlers have returned, and they only store their results.
+        That goes on until `concurrency` run or none is scheduled. Released calls do not count: their handlers have
+        returned, and they only store their results.
         """
+        if changed_work.may_start():
+            self._scheduled[changed_work] = None  # an ordered set
         while self._scheduled and self.failure is None:
             if len(self._running) - len(self._released) >= self._limits.concurrency:
                 return
@@ -528,6 +532,7 @@ class Executor:
                 work.free_slot(call.items)
         elif (error := task.exception()) is not None and not isinstance(error, NotDone):
             self.failure = self.failure or error
+            self._failed.set()
         else:
             _settle(call, error, was_released=was_released)
         earlier_count = len(self._running)
