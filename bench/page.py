@@ -1,5 +1,6 @@
 """Writes the newest results into docs/internals/benchmarks.md: the headlines, then a table for each subject."""
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -382,10 +383,11 @@ def queues_section(results: dict[str, Newest]) -> list[str]:
 
 def newest_typed(runs: list[Run]) -> dict[str, Newest]:
     """The newest rows that have RedBroker and FastStream."""
-    try:
-        return {what.name: newest(runs, what.name, "valkey", FASTSTREAM.name) for what in TYPED}
-    except LookupError:
-        return {}
+    results = {}
+    for what in TYPED:
+        with contextlib.suppress(LookupError):
+            results[what.name] = newest(runs, what.name, "valkey", FASTSTREAM.name)
+    return results
 
 
 def typed_section(results: dict[str, Newest]) -> list[str]:
