@@ -24,13 +24,16 @@ READ = f"""SELECT {COLUMNS} FROM (
     SELECT *, sum({SIZE}) OVER (ORDER BY {{order}}) - ({SIZE}) AS earlier_bytes
     FROM (
         SELECT * FROM redbroker_outbox WHERE NOT (topic IN ?) AND NOT (key_hash IN ?) AND {{which}}
-        ORDER BY {{order}} LIMIT {ROWS_MAX}
+        ORDER BY {{order}} LIMIT (SELECT {ROWS_MAX})
     ) AS oldest
 ) AS sized WHERE earlier_bytes < {BYTES_MAX} ORDER BY id"""
+"""The subquery hides the limit. Or PostgreSQL would sort all of a backlog that its statistics lack, in each read."""
 FAILED_KEYS = "SELECT key_hash FROM redbroker_outbox WHERE retry_ms > 0"
 MAY_PASS = f"key_hash NOT IN (SELECT ~key_hash FROM redbroker_outbox WHERE retry_ms > 0 AND {DUE_MS} = 0)"
 """False for a delayed row if an ordinary row of its key has failed."""
-NEW = READ.format(which=f"retry_ms IS NULL AND key_hash NOT IN ({FAILED_KEYS}) AND {MAY_PASS}", order="id")
+HAS_NOT_FAILED = "(retry_ms > 0) IS NOT TRUE"
+"""Without statistics, PostgreSQL takes `retry_ms IS NULL` for rare. It would read all rows by that index, and sort."""
+NEW = READ.format(which=f"{HAS_NOT_FAILED} AND key_hash NOT IN ({FAILED_KEYS}) AND {MAY_PASS}", order="id")
 DUE = READ.format(which=f"retry_ms <= NOW_MS AND {MAY_PASS}", order="retry_ms, id")
 DELAYED_LAST = READ.format(which="key_hash IN ?", order=f"{DUE_MS}, id")
 NEWEST = "SELECT event_id FROM redbroker_outbox ORDER BY id DESC LIMIT 1"

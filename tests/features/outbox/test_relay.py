@@ -223,6 +223,22 @@ def test_rejected_rows_are_not_compared_with_each_other(engine: sa.Engine) -> No
         assert "loops=8000" not in str(db.exec_driver_sql(f"EXPLAIN (ANALYZE, TIMING OFF) {query}").all())
 
 
+@pytest.mark.parametrize("analyzed_count", [0, 3])
+def test_a_read_does_not_pass_a_backlog_that_the_statistics_lack(engine: sa.Engine, analyzed_count: int) -> None:
+    insert = (
+        "INSERT INTO redbroker_outbox (event_id, topic, key_hash, details, added_ms)"
+        " SELECT '', '', n, repeat('x', 200), 1 FROM generate_series(1, {}) AS n"
+    )
+    with engine.begin() as db:
+        db.exec_driver_sql(insert.format(analyzed_count))
+        db.exec_driver_sql("ANALYZE redbroker_outbox")
+        db.exec_driver_sql(insert.format(8000 - analyzed_count))
+        query = reader.NEW.replace("IN ?", "= ANY('{}')")
+        plan = str(db.exec_driver_sql(f"EXPLAIN (ANALYZE, TIMING OFF, COSTS OFF) {query}").all())
+    assert f"rows={reader.ROWS_MAX}" in plan
+    assert "rows=8000" not in plan
+
+
 @pytest.mark.parametrize("driver", ["pysqlite"])
 async def test_the_probe_has_the_backlog_without_the_text_of_an_error(valkey: Server, engine: sa.Engine) -> None:
     async with Shop(valkey.url, engine).app as app:
