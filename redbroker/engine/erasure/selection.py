@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from redbroker.wire.compression import decompress
 from redbroker.wire.markers import build_filler_batch
-from redbroker.wire.record_set import iter_decoded_records
+from redbroker.wire.record_set import iter_decoded_records, to_varint
 from redbroker.wire.records import HEADER_BYTES, RECORDS_BYTES_MAX, Buffer, read_header
 from redbroker.wire.slices import Slice, build_batch_from_slices, iter_slices
 
@@ -41,7 +41,7 @@ def erase_from_batch(
     if header.control:
         return None
     payload = decompress(header.codec, memoryview(batch)[HEADER_BYTES : header.nbytes], RECORDS_BYTES_MAX)
-    if selection.key not in payload:
+    if not _may_have_key(payload, selection.key):
         return None
     kept_records = []
     erased_offsets = []
@@ -80,6 +80,15 @@ def split_off_filler(batch: bytes, last_offset: int) -> list[tuple[int, bytes]]:
     shorter_batch = build_batch_from_slices(header._replace(last_offset_delta=last_delta), payload, records)
     filler = build_filler_batch(header.max_timestamp, last_delta=free_count - 1)
     return [(last_offset - free_count, shorter_batch), (last_offset, filler)]
+
+
+def _may_have_key(payload: bytes, key: bytes) -> bool:
+    """Return False if no record has the key, without decoding any.
+
+    A short key, such as `17`, is part of other keys and values in each batch. So its size must come before it. A size
+    that is written with more bytes than it needs ends with zero.
+    """
+    return key in payload and (to_varint(len(key)) + key in payload or b"\0" + key in payload)
 
 
 def _has_origin(payload: bytes, record: Slice, selection: Selection) -> bool:
