@@ -52,7 +52,7 @@ def erase(
     from redbroker.admin.erasure.request import encode_key
 
     keys = encode_key(_choose_key(key, key_base64))
-    settings = load_cluster_settings(storage)
+    settings = load_cluster_settings(storage, compaction_cpu_share=1)  # this process has no other work to pause for
 
     def run(*, dry_run: bool) -> Erasure:
         async def erase_in_topic(cluster: Cluster) -> Erasure:
