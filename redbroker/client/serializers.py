@@ -23,8 +23,7 @@ from redbroker.base.value_limits import limit_json_decoder
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
 from redbroker.client.values.any_value import decode_value, remove_schema_ids
-from redbroker.client.values.exact_decimals import ExactValidator, iter_schemas
-from redbroker.client.values.serdes import SchemaSerde, Serde, StringSerde, decode_string
+from redbroker.client.values.serdes import SchemaSerde, Serde, StringSerde, decode_string, has_decimal, iter_schemas
 from redbroker.client.values.windowed_key import WindowedKey, make_windowed_serde
 
 BY_ALIAS_OR_NAME: dict[str, Any] = {"by_alias": True, "by_name": True}
@@ -157,7 +156,7 @@ def make_serializer(annotation: Any) -> Serde:
         adapter: TypeAdapter[Any] = TypeAdapter(annotation)
     except Exception as error:
         raise TypeError(f"{annotation!r} is not a type for keys or values: {error}") from None
-    validator = ExactValidator(adapter)
+    validator = make_json_validator(adapter)
 
     def validate(data: bytes) -> Any:
         return validator.validate_json(data, **BY_ALIAS_OR_NAME)
@@ -185,6 +184,15 @@ def make_serializer(annotation: Any) -> Serde:
         issubclass(annotation, BaseModel) or dataclasses.is_dataclass(annotation)
     )
     return _restrict_to_class(annotation, serializer) if is_model_class else serializer
+
+
+def make_json_validator(adapter: TypeAdapter[Any]) -> Any:
+    """Return an object with pydantic's `validate_json` that never rounds a number for a `Decimal`."""
+    if adapter.pydantic_complete and not has_decimal(adapter.core_schema):
+        return adapter.validator
+    from redbroker.client.values.exact_decimals import ExactValidator
+
+    return ExactValidator(adapter)
 
 
 def decode_with_empty_cells(validate: Callable[[bytes], Any], data: bytes, error: ValidationError) -> Any:

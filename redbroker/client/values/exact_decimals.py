@@ -6,7 +6,7 @@ for JSON with a longer number, a second validator is used, which gives each `Dec
 
 import functools
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import ContextVar
 from decimal import Decimal, InvalidOperation
 from typing import Any
@@ -15,9 +15,8 @@ from pydantic import TypeAdapter
 from pydantic_core import SchemaValidator, core_schema
 
 from redbroker.base.differences import iter_objects
+from redbroker.client.values.serdes import NOT_VALIDATING, has_decimal, iter_schemas
 
-NOT_VALIDATING = ("serialization", "metadata", "default")
-"""The keys of a schema whose values take no part in a validation."""
 RAW_INPUT_VALIDATORS = ("function-before", "function-wrap", "function-plain")
 DIGITS_TO_ZEROS = bytes.maketrans(b"123456789.E+", b"0000000000e-")
 LONG_NUMBER = b"0" * 16
@@ -74,8 +73,9 @@ class ExactValidator:
     def validate_json(self) -> Callable[..., Any]:
         """Pydantic's own function, unless the type has a `Decimal`. A type may be incomplete until its first use."""
         validate = self._adapter.validator.validate_json  # this completes the schema
-        has_decimal = any(part["type"] == "decimal" for part in iter_schemas(self._adapter.core_schema))
-        return functools.partial(self._validate_exactly, validate) if has_decimal else validate
+        return (
+            functools.partial(self._validate_exactly, validate) if has_decimal(self._adapter.core_schema) else validate
+        )
 
     def _validate_exactly(self, validate: Callable[..., Any], data: bytes, **options: Any) -> Any:
         outline = data.translate(DIGITS_TO_ZEROS)  # for each record, and much faster than a regular expression
@@ -102,20 +102,6 @@ class ExactValidator:
         return any(part["type"] in RAW_INPUT_VALIDATORS or part.get("custom_init") for part in parts)
 
 
-def iter_schemas(schema: Any) -> Iterator[dict[str, Any]]:
-    """Yield a schema and all schemas in it that validate values."""
-    children: Any = ()
-    if isinstance(schema, list | tuple):
-        children = schema
-    elif isinstance(schema, dict) and isinstance(schema.get("type"), str):
-        yield schema
-        children = [schema[key] for key in schema if key not in NOT_VALIDATING]
-    elif isinstance(schema, dict):  # fields by name
-        children = schema.values()
-    for child in children:
-        yield from iter_schemas(child)
-
-
 def _add_restoring(schema: Any) -> Any:
     """Return a copy of a schema in which `restore_digits` runs before each `Decimal` is validated."""
     if type(schema) in (list, tuple):
@@ -126,7 +112,9 @@ def _add_restoring(schema: Any) -> Any:
         return {name: _add_restoring(field) for name, field in schema.items()}
     if schema["type"] != "decimal":
         return {key: part if key in NOT_VALIDATING else _add_restoring(part) for key, part in schema.items()}
-    decimal = schema | {"strict": False}  # behind a function, a strict one would reject the strings of JSON
+    decimal: dict[str, Any] = schema | {
+        "strict": False
+    }  # behind a function, a strict one would reject the strings of JSON
     ref = decimal.pop("ref", None)
     return core_schema.no_info_before_validator_function(restore_digits, decimal, ref=ref)
 

@@ -4,11 +4,14 @@ A topic that the app declares has its own serializers. Everything else is text, 
 change, such as a dataclass or a date, is rejected: later operators would get something else.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, Self
 
 import orjson
 from pydantic_core import from_json, to_json
+
+NOT_VALIDATING = ("serialization", "metadata", "default")
+"""The keys of pydantic's schemas whose values take no part in a validation."""
 
 
 class Serde(NamedTuple):
@@ -171,3 +174,22 @@ def add_string_encoding(keys: Serde) -> Serde:
     string. A sink must still be able to encode it.
     """
     return Serde(lambda key: key.encode() if isinstance(key, str) else keys.encode(key), keys.decode)
+
+
+def iter_schemas(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield a schema of pydantic and all schemas in it that validate values."""
+    children: Any = ()
+    if isinstance(schema, list | tuple):
+        children = schema
+    elif isinstance(schema, dict) and isinstance(schema.get("type"), str):
+        yield schema
+        children = [schema[key] for key in schema if key not in NOT_VALIDATING]
+    elif isinstance(schema, dict):  # fields by name
+        children = schema.values()
+    for child in children:
+        yield from iter_schemas(child)
+
+
+def has_decimal(schema: Any) -> bool:
+    """Return whether some part of a schema of pydantic is a `Decimal`."""
+    return any(part["type"] == "decimal" for part in iter_schemas(schema))

@@ -20,8 +20,13 @@ from pydantic_core import core_schema, to_json
 
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
 from redbroker.base.differences import describe_difference, has_form_as_lists
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type, hide_input
-from redbroker.client.values.exact_decimals import ExactValidator
+from redbroker.client.serializers import (
+    BY_ALIAS_OR_NAME,
+    describe_error,
+    has_open_type,
+    hide_input,
+    make_json_validator,
+)
 from redbroker.features.jobs.app.job import Job
 from redbroker.features.jobs.app.values.scalar_calls import ScalarCalls
 from redbroker.features.jobs.app.values.tagged_arguments import TaggedArguments
@@ -274,8 +279,9 @@ class Signature:
         return TypeAdapter(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
 
     @functools.cached_property
-    def _validator(self) -> ExactValidator:
-        return ExactValidator(self._adapter)
+    def _validator(self) -> Any:
+        """It decodes the value of a job."""
+        return make_json_validator(self._adapter)
 
     @functools.cached_property
     def _has_open_type(self) -> bool:

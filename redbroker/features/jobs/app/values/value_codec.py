@@ -14,8 +14,7 @@ from pydantic_core import from_json, to_json
 
 from redbroker.base.differences import describe_difference, has_form_as_lists, has_repeated_key, is_form, iter_objects
 from redbroker.base.type_aliases import resolve_aliases
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type
-from redbroker.client.values.exact_decimals import ExactValidator
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_open_type, make_json_validator
 from redbroker.features.jobs.app.values.tagged_json import (
     RefusedValue,
     TagWriter,
@@ -44,7 +43,7 @@ class ValueCodec:
         annotation = resolve_aliases(annotation)
         self._is_annotated = is_annotated
         self._plain = build_adapter(build_plain_schema, annotation)
-        self._plain_validator = ExactValidator(self._plain)
+        self._plain_validator = make_json_validator(self._plain)
         self._tagged = build_adapter(build_tagged_schema, annotation)
         self._has_open_type = has_open_type(self._tagged.core_schema)
         classes = list_classes(self._tagged.core_schema)

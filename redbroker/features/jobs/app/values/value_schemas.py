@@ -7,7 +7,7 @@ from pydantic import PlainSerializer, PlainValidator
 from pydantic_core import core_schema
 
 from redbroker.client.serializers import has_structs
-from redbroker.client.values.exact_decimals import iter_schemas
+from redbroker.client.values.serdes import iter_schemas
 
 CONTAINERS = ("nullable", "union", "list", "tuple", "set", "frozenset", "dict")
 
