@@ -73,9 +73,9 @@ class ExactValidator:
     def validate_json(self) -> Callable[..., Any]:
         """Pydantic's own function, unless the type has a `Decimal`. A type may be incomplete until its first use."""
         validate = self._adapter.validator.validate_json  # this completes the schema
-        return (
-            functools.partial(self._validate_exactly, validate) if has_decimal(self._adapter.core_schema) else validate
-        )
+        if not has_decimal(self._adapter.core_schema):
+            return validate
+        return functools.partial(self._validate_exactly, validate)
 
     def _validate_exactly(self, validate: Callable[..., Any], data: bytes, **options: Any) -> Any:
         outline = data.translate(DIGITS_TO_ZEROS)  # for each record, and much faster than a regular expression
@@ -112,9 +112,8 @@ def _add_restoring(schema: Any) -> Any:
         return {name: _add_restoring(field) for name, field in schema.items()}
     if schema["type"] != "decimal":
         return {key: part if key in NOT_VALIDATING else _add_restoring(part) for key, part in schema.items()}
-    decimal: dict[str, Any] = schema | {
-        "strict": False
-    }  # behind a function, a strict one would reject the strings of JSON
+    # Behind a function, a strict one would reject the strings of JSON.
+    decimal: dict[str, Any] = schema | {"strict": False}
     ref = decimal.pop("ref", None)
     return core_schema.no_info_before_validator_function(restore_digits, decimal, ref=ref)
 
