@@ -25,8 +25,10 @@ from redbroker.features.outbox.inbox_marks import CURRENT_GUARD, InboxEvent, Mar
 from redbroker.features.outbox.open_transaction import OpenAsyncTransaction, OpenTransaction
 from redbroker.features.outbox.send_ids import SendIds
 from redbroker.features.outbox.transaction_guard import (
+    EndedEarlyError,
     begin_with_sentinel,
     can_begin_with_sentinel,
+    log_early_end,
     remove_sentinel,
     sentinel_prevents_commit,
     set_sentinel,
@@ -114,8 +116,9 @@ class TransactionalHandler:
                 value, context = self._leave_out_known(value, context, new_marks, ids)
                 with watch_transaction(transaction.connection, self._handler.name):
                     result = self._call_sync(transaction, value, context, ids)
-                    self._prepare_commit(transaction, new_marks)
+                    transaction.end_session()
                 _check_not_abandoned(outer_call)
+                self._complete(transaction, new_marks)
         self._note_commit(marks, new_marks)
         return result if new_marks else SKIPPED
 
@@ -128,7 +131,8 @@ class TransactionalHandler:
                 value, context = self._leave_out_known(value, context, new_marks, ids)
                 with watch_transaction(transaction.sync.connection, self._handler.name):
                     result = await self._call_async(transaction, value, context, ids)
-                    await transaction.run_sync(lambda: self._prepare_commit(transaction.sync, new_marks))
+                    await transaction.run_sync(transaction.sync.end_session)
+                await transaction.run_sync(lambda: self._complete(transaction.sync, new_marks))
         self._note_commit(marks, new_marks)
         return result if new_marks else SKIPPED
 
@@ -178,11 +182,14 @@ class TransactionalHandler:
             set_sentinel(connection)
         return new_marks
 
-    def _prepare_commit(self, transaction: OpenTransaction, new_marks: Sequence[Mark]) -> None:
-        """Complete the transaction. Raises if it has failed, or is not the one with the sentinel."""
-        transaction.end_session()
+    def _complete(self, transaction: OpenTransaction, new_marks: Sequence[Mark]) -> None:
+        """Complete the transaction, which may commit it. Raises if it has failed, or has lost the sentinel."""
         connection = transaction.connection
-        remove_sentinel(connection)
+        try:
+            remove_sentinel(connection, may_commit=transaction.may_commit_in_driver())
+        except EndedEarlyError:
+            log_early_end(self._handler.name)
+            raise
         if not sentinel_prevents_commit(connection):
             insert_marks(self._database.schema, connection, new_marks, self._inbox._keep_ms, is_shared=True)
 

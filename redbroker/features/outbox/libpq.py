@@ -1,7 +1,7 @@
 """Sends our fixed SQL through the libpq of a synchronous connection of psycopg 3.
 
 A statement of psycopg releases the GIL about six times, and each time another handler's thread takes it. This releases
-it once. It can also send BEGIN and further statements in one round trip.
+it once. It can also send BEGIN or COMMIT in one round trip with other statements.
 
 Only an application that has loaded psycopg can have such a connection, so nothing here loads it.
 """

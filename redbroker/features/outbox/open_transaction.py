@@ -26,6 +26,9 @@ class OpenTransaction(Protocol):
     def end_session(self) -> None:
         """Commit the part of a session: its changes, savepoints and events. The connection does not commit."""
 
+    def may_commit_in_driver(self) -> bool:
+        """Return whether the library will only pass its commit to the driver, which may therefore commit first."""
+
 
 class Turns(Protocol):
     """Runs functions on the synchronous side of an async transaction one at a time, and notices other uses."""

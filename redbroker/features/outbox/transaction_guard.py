@@ -64,22 +64,29 @@ def begin_with_sentinel(connection: SqlConnection, insert: str, arguments: Seque
     return _execute_directly(connection, sql)
 
 
-def remove_sentinel(connection: SqlConnection) -> None:
+def remove_sentinel(connection: SqlConnection, *, may_commit: bool = False) -> None:
     """Remove the sentinel. Raises `EndedEarlyError` if it is gone, or the library's error after an abort.
 
     Without the latter, PostgreSQL would take our commit for a rollback, and report nothing.
+
+    With `may_commit`, a COMMIT can follow in the same round trip. The library's own commit then finds nothing to do.
     """
     try:
-        _execute(connection, REMOVE_SENTINEL[connection.dialect])
+        _execute(connection, REMOVE_SENTINEL[connection.dialect], may_commit=may_commit)
     except Exception as error:
         if SENTINEL in describe_error(error):  # the database names what does not exist
             raise EndedEarlyError from error
         raise
 
 
-def _execute(connection: SqlConnection, sql: str) -> None:
+def log_early_end(handler_name: str) -> None:
+    """Log that a handler has ended its transaction. The failure alone could pass for an ordinary retry."""
+    log.error("%s: %s", handler_name, ENDED_EARLY)
+
+
+def _execute(connection: SqlConnection, sql: str, *, may_commit: bool = False) -> None:
     if _may_execute_directly(connection):
-        _execute_directly(connection, sql)
+        _execute_directly(connection, f"{sql}; COMMIT" if may_commit else sql)  # an error skips what follows
     else:
         with untraced():  # in a trace, the text of the sentinel would look like an error
             execute(connection, sql)
@@ -108,7 +115,7 @@ def _may_execute_directly(connection: SqlConnection) -> bool:
 def watch_transaction(connection: SqlConnection, handler_name: str) -> Iterator[None]:
     """Within the block, statements raise `EndedEarlyError` once the transaction of a synchronous connection has ended.
 
-    If the block raises after such an end, an error is logged. The failure alone could pass for an ordinary retry.
+    If the block raises after such an end, an error is logged.
     """
     is_watched = True
 
@@ -121,7 +128,7 @@ def watch_transaction(connection: SqlConnection, handler_name: str) -> Iterator[
             yield
     except Exception as error:
         if isinstance(error, EndedEarlyError) or _has_ended_in_driver(connection):
-            log.error("%s: %s", handler_name, ENDED_EARLY)
+            log_early_end(handler_name)
         raise
     finally:
         is_watched = False

@@ -16,7 +16,12 @@ import sqlalchemy as sa
 
 from redbroker import Context, RedBroker
 from redbroker.features.outbox.libpq import GREEN_THREAD_MODULES, can_use_libpq
-from redbroker.features.outbox.transaction_guard import begin_with_sentinel, can_begin_with_sentinel, remove_sentinel
+from redbroker.features.outbox.transaction_guard import (
+    ENDED_EARLY,
+    begin_with_sentinel,
+    can_begin_with_sentinel,
+    remove_sentinel,
+)
 from redbroker.features.outbox.with_sqlalchemy.connection import SqlalchemyConnection
 from tests.support.outbox_service import column, django_database
 
@@ -44,7 +49,7 @@ def declare_app(engine: sa.Engine, work: Any) -> RedBroker:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="psycopg traces only on Linux")
-async def test_the_inbox_costs_one_round_trip(engine: sa.Engine, tmp_path: Path) -> None:
+async def test_the_inbox_costs_no_round_trip(engine: sa.Engine, tmp_path: Path) -> None:
     """BEGIN, the handler's INSERT and COMMIT are needed anyway."""
     async with declare_app(engine, lambda db: db.execute(INSERT)).test() as t:
         await t.send("orders", b"")
@@ -54,7 +59,7 @@ async def test_the_inbox_costs_one_round_trip(engine: sa.Engine, tmp_path: Path)
             libpq.trace(trace.fileno())
             await t.send("orders", b"")
             libpq.untrace()
-    assert (tmp_path / "trace").read_text().count("ReadyForQuery") == 3 + 1
+    assert (tmp_path / "trace").read_text().count("ReadyForQuery") == 3
 
 
 async def test_a_repeated_event_is_skipped(engine: sa.Engine) -> None:
@@ -99,6 +104,36 @@ async def test_a_hook_sees_all_statements(engine: sa.Engine, hook: str) -> None:
     assert verbs == ["INSERT", "DECLARE", "SELECT", "CLOSE"]
 
 
+async def test_a_hook_can_refuse_the_commit(engine: sa.Engine) -> None:
+    def refuse(db: sa.Connection) -> None:
+        if db.info.pop("has_billed", False):
+            db.invalidate()
+            raise PermissionError
+
+    def bill(db: Any) -> None:
+        db.execute(INSERT)
+        db.connection().info["has_billed"] = True
+
+    async with declare_app(engine, bill).test() as t:
+        await t.send("orders", b"")
+        sa.event.listen(engine, "commit", refuse)
+        await t.send("orders", b"")
+        assert len(await t.records("dead")) == 1
+    assert len(column(engine, "SELECT id FROM invoices")) == 1
+
+
+async def test_a_failed_commit_is_an_ordinary_failure(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+    with engine.begin() as db:
+        db.exec_driver_sql("ALTER TABLE invoices ADD UNIQUE (number) DEFERRABLE INITIALLY DEFERRED")
+    async with declare_app(engine, lambda db: db.execute(INSERT)).test() as t:
+        await t.send("orders", b"")
+        await t.send("orders", b"")
+        [dead_letter] = await t.records("dead")
+    assert "IntegrityError" in str(dead_letter.headers)
+    assert len(column(engine, "SELECT id FROM redbroker_inbox")) == 1
+    assert ENDED_EARLY not in caplog.text
+
+
 async def test_a_cursor_class_sees_all_statements(engine: sa.Engine) -> None:
     verbs = []
 
@@ -139,6 +174,33 @@ with app.test() as t:
 
 def test_django_counts_all_statements(url: sa.URL, engine: sa.Engine) -> None:
     subprocess.run([sys.executable, "-c", DJANGO_TEST, json.dumps(django_database(url))], check=True, timeout=120)
+
+
+DJANGO_TEST_CASE = """
+import json, sys, unittest
+import django
+from django.conf import settings
+settings.configure(DATABASES={"default": json.loads(sys.argv[1])})
+django.setup()
+from django.test import TestCase
+from redbroker import RedBroker
+
+app = RedBroker()
+app.topic("orders").subscribe(group="g", inbox=app.inbox("default"))(lambda order: None)
+
+class Orders(TestCase):
+    def test_two(self):
+        with app.test() as t:
+            t.send("orders", b"")
+            t.send("orders", b"")
+
+unittest.main(argv=["orders"])
+"""
+
+
+def test_the_transaction_of_a_django_test_is_not_committed(url: sa.URL, engine: sa.Engine) -> None:
+    subprocess.run([sys.executable, "-c", DJANGO_TEST_CASE, json.dumps(django_database(url))], check=True, timeout=120)
+    assert column(engine, "SELECT id FROM redbroker_inbox") == []
 
 
 def test_an_event_stays_new_if_another_thread_adds_a_hook_meanwhile(engine: sa.Engine) -> None:

@@ -28,6 +28,7 @@ class AtomicBlock:
 
     db: BaseDatabaseWrapper
     connection: DjangoConnection
+    is_outermost: bool
 
     def has_lazy_savepoint(self) -> bool:
         """Return False: Django sets each savepoint at once."""
@@ -38,6 +39,10 @@ class AtomicBlock:
 
     def end_session(self) -> None:
         """Do nothing: Django has no session."""
+
+    def may_commit_in_driver(self) -> bool:
+        """Return False within the transaction of a test, which must not commit."""
+        return self.is_outermost
 
 
 @contextlib.contextmanager
@@ -57,7 +62,7 @@ def open_atomic_block(alias: str, handler_name: str) -> Iterator[AtomicBlock]:
         with transaction.atomic(using=alias):
             if is_outermost:  # a test with a transaction of its own may count the callbacks
                 connection.on_commit(note_commit)
-            yield AtomicBlock(connection, DjangoConnection(connection))
+            yield AtomicBlock(connection, DjangoConnection(connection), is_outermost)
     except Exception:
         if not is_committed:
             raise

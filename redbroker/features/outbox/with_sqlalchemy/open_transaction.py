@@ -35,6 +35,9 @@ class SessionTransaction:
     def end_session(self) -> None:
         type(self.db).commit(self.db)  # `keep_open` has replaced the method of the instance
 
+    def may_commit_in_driver(self) -> bool:
+        return not self.connection.unwrapped.dispatch.commit  # such a hook may still write, or refuse
+
 
 @contextlib.contextmanager
 def keep_open(session: Session, connection: Connection) -> Iterator[None]:
