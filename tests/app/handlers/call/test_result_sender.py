@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -42,12 +43,13 @@ class Billing:
 
         append = PartitionQueue._append
 
-        def reject_receipts(queue: PartitionQueue, batch: Batch) -> asyncio.Future[Any]:
+        def reject_receipts(queue: PartitionQueue, batch: Batch, done: Callable[[Any], object]) -> None:
             if queue.topic.name != "receipts" or not self.is_rejecting:
-                return append(queue, batch)
-            reply = asyncio.get_running_loop().create_future()
-            reply.set_result(KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS, "A replica is missing."))
-            return reply
+                append(queue, batch, done)
+            else:
+                asyncio.get_running_loop().call_soon(
+                    done, KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS, "A replica is missing.")
+                )
 
         monkeypatch.setattr(PartitionQueue, "_append", reject_receipts)
 
@@ -124,13 +126,12 @@ class OrderedBilling:
 
         append = PartitionQueue._append
 
-        def reject_receipts(queue: PartitionQueue, batch: Batch) -> asyncio.Future[Any]:
+        def reject_receipts(queue: PartitionQueue, batch: Batch, done: Callable[[Any], object]) -> None:
             error = self._choose_error(batch) if queue.topic.name == "receipts" else None
             if error is None:
-                return append(queue, batch)
-            reply = asyncio.get_running_loop().create_future()
-            reply.set_result(error)
-            return reply
+                append(queue, batch, done)
+            else:
+                asyncio.get_running_loop().call_soon(done, error)
 
         monkeypatch.setattr(PartitionQueue, "_append", reject_receipts)
 

@@ -16,6 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.authorizer import Authorizer
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.transactional_queue import TransactionalQueue
+from redbroker.engine.log.log import AppendCallback
 from redbroker.engine.rules.skipped_events import parse_ledger
 from redbroker.security.permissions import Permission
 from tests.support.apps import instance_of
@@ -35,12 +36,11 @@ def rejected(monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, bytes]]:
     rejected = set[tuple[str, bytes]]()
     append = TransactionalQueue._append
 
-    def append_or_reject(queue: TransactionalQueue, batch: Batch) -> asyncio.Future[Any]:
-        if not any((queue.topic.name, value) in rejected for value in batch.values):
-            return append(queue, batch)
-        reply = asyncio.get_running_loop().create_future()
-        reply.set_result(KafkaError(ErrorCode.INVALID_RECORD, "The record is invalid."))
-        return reply
+    def append_or_reject(queue: TransactionalQueue, batch: Batch, done: AppendCallback) -> None:
+        if any((queue.topic.name, value) in rejected for value in batch.values):
+            asyncio.get_running_loop().call_soon(done, KafkaError(ErrorCode.INVALID_RECORD, "The record is invalid."))
+        else:
+            append(queue, batch, done)
 
     monkeypatch.setattr(TransactionalQueue, "_append", append_or_reject)
     return rejected
@@ -258,11 +258,11 @@ async def test_a_stream_of_rejected_results_does_not_starve_the_others(
     rejected.update(("invoices", order) for order in bad_orders)
     append = TransactionalQueue._append
 
-    async def append_late(queue: TransactionalQueue, batch: Batch) -> Any:
+    async def append_late(queue: TransactionalQueue, batch: Batch, done: AppendCallback) -> None:
         if bad_orders:
             await billing.send(bad_orders.pop())
             await asyncio.sleep(0.5)
-        return await append(queue, batch)
+        append(queue, batch, done)
 
     monkeypatch.setattr(TransactionalQueue, "_append", lambda *args: asyncio.ensure_future(append_late(*args)))
     async with billing.app, reader(connection, "invoices") as invoices:
