@@ -97,9 +97,9 @@ def _find_lost_fields(
     for record in backlog.samples.values():
         value = parse_object(record)
         for read in [declaration for party in new_readers for declaration in party.types]:
-            old_shapes = map(get_shape, select_matching(read, old_readers))
-            old_classes = [node for shape in old_shapes for node in _select_classes(shape, value)]
             for node in _select_classes(get_shape(read), value):
+                old_shapes = map(get_shape, select_matching(read, old_readers))
+                old_classes = [old for shape in old_shapes for old in _select_classes(shape, value)]
                 for name, explanation in _explain_defaults(node, old_classes, value):
                     sentence = f"takes its default, because {backlog.name_record(record, article='a')} {explanation}"
                     path = f"{node.name}.{name}"

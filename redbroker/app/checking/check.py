@@ -21,7 +21,7 @@ from redbroker.app.checking.replies import Code, check_replies
 from redbroker.app.checking.results import Result
 from redbroker.app.checking.sample_verdict import judge_sample
 from redbroker.app.checking.samples import load_sample
-from redbroker.app.declarations.listing import iterate_declarations
+from redbroker.app.declarations.listing import Declaration, iterate_declarations
 from redbroker.app.shapes.compare import Finding
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.app.wiring.connection import Connection
@@ -49,7 +49,8 @@ async def check_app(
     and the newest ones that match no stored type. A topic without another known user gets a result that says so.
     Results contain nothing of a record but its position, unless `shows_values` is set.
     """
-    disclosure = Disclosure(iterate_declarations(declared), shows_values=shows_values)
+    declarations = list(iterate_declarations(declared))
+    disclosure = Disclosure(declarations, shows_values=shows_values)
     connection = Connection(settings, client_id=declared.config.client_id)
     connection.api = "command"  # so it does not publish its settings, as the process of a service does
     connection.logs_risks = False
@@ -57,7 +58,7 @@ async def check_app(
     async with connection:
         cluster = make_cluster(connection, ADMIN_EXTENSIONS)
         await cluster.reload_topics()
-        results, parties_by_topic = await _compare_types(cluster, declared, service)
+        results, parties_by_topic = await _compare_types(cluster, declared, declarations, service)
         for backlog in await _decode_backlogs(cluster, declared, records_max):
             parties = parties_by_topic.get(backlog.topic)
             results.append(judge_backlog(backlog, parties, disclosure))
@@ -72,19 +73,21 @@ async def check_app(
 
 
 async def _compare_types(
-    cluster: Cluster, declared: Declarations, service: str
+    cluster: Cluster, declared: Declarations, declarations: Sequence[Declaration], service: str
 ) -> tuple[list[Result], dict[str, TopicParties]]:
     """Compare the app's types with those that deployed services have stored in the cluster, topic by topic.
 
     Return a result for each pair of a sender and a reader, and the senders and readers of each topic that was compared.
     """
-    declarations = list(iterate_declarations(declared))
-    topics = sorted({declaration.topic for declaration in declarations})
+    declarations_by_topic: dict[str, list[Declaration]] = {}
+    for declaration in declarations:
+        declarations_by_topic.setdefault(declaration.topic, []).append(declaration)
+    topics = sorted(declarations_by_topic)
     report = await _load_declarations(cluster, topics)
     results = []
     parties_by_topic = {}
     for topic in topics:
-        is_read = any(declaration.topic == topic and declaration.group for declaration in declarations)
+        is_read = any(declaration.group for declaration in declarations_by_topic[topic])
         if isinstance(report, str):  # it is the reason why the stored types cannot be loaded
             results.append(_build_unknown(topic, report, is_read=is_read))
             continue
@@ -93,7 +96,7 @@ async def _compare_types(
             continue
         subscriptions = [subscription for subscription in declared.subscriptions if subscription.topic.name == topic]
         former_groups = [subscription.formerly for subscription in subscriptions if subscription.formerly]
-        parties = find_parties(topic, service, declarations, former_groups, report)
+        parties = find_parties(topic, service, declarations_by_topic[topic], former_groups, report)
         queue = declared.queues.get(topic)
         parties.sample = await load_sample(cluster, queue.options.topics if queue else [topic])
         parties_by_topic[topic] = parties

@@ -1,6 +1,6 @@
 """Compares each type of a sender with the type of a reader that gets its records."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -31,15 +31,21 @@ class History(NamedTuple):
 def compare_parties(sender: Party, reader: Party, history: History) -> list[Finding]:
     """Return what the reader cannot read, or may not. It is empty if the pair is safe."""
     for party, side in ((sender, "The sender"), (reader, "The reader")):
-        reasons = [declaration.reason for declaration in party.types if declaration.shape is None]
-        if reasons:
-            return [Finding(side, "unknown", f"cannot be compared: {reasons[0]}")]
-    findings: list[Finding] = []
-    for sent in sender.types:
-        for finding in _compare_type(sent, reader, history):
-            if finding not in findings:
-                findings.append(finding)
-    return findings
+        if party.unknown_reasons:
+            return [Finding(side, "unknown", f"cannot be compared: {party.unknown_reasons[0]}")]
+    return remove_repeats(finding for sent in sender.types for finding in _compare_type(sent, reader, history))
+
+
+def remove_repeats(findings: Iterable[Finding]) -> list[Finding]:
+    """Return each finding once, in order. They cannot be in a set, because an example may be a dict."""
+    kept_findings = []
+    kept_by_path: dict[str, list[Finding]] = {}
+    for finding in findings:
+        with_same_path = kept_by_path.setdefault(finding.path, [])
+        if finding not in with_same_path:
+            with_same_path.append(finding)
+            kept_findings.append(finding)
+    return kept_findings
 
 
 def rejects_values(senders: Sequence[Party], readers: Sequence[Party]) -> bool:
@@ -72,11 +78,10 @@ def doubt_values(findings: Sequence[Finding], sender: Party, condition: str) -> 
 
 def select_matching(declaration: Declaration, parties: Sequence[Party]) -> list[Declaration]:
     """Return the types of these parties that stand for the same records: by their tags, or else by their names."""
-    types = [other for party in parties for other in party.types]
     if not declaration.tags:
-        return types
-    by_tag = [other for other in types if not other.tags or set(other.tags) & set(declaration.tags)]
-    return by_tag or [other for other in types if other.name == declaration.name]
+        return [other for party in parties for other in party.types]
+    by_tag = [other for party in parties for other in party.select_by_tags(declaration.tags)]
+    return by_tag or [other for party in parties for other in party.select_by_name(declaration.name)]
 
 
 def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterator[Finding]:
@@ -86,7 +91,7 @@ def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterato
     so far, and whether the two sides read each other (`is_mutual`). Then a job function or an optional argument that
     the reader lacks is only "unknown".
     """
-    if not sent.tags and any(read.tags for read in reader.types):
+    if not sent.tags and reader.tags:
         yield Finding(sent.name, "unknown", UNTAGGED)
         return
     # A version that has a job function counts as its sender. If that were a break, no deploy could ever remove one.
@@ -104,8 +109,9 @@ def _compare_type(sent: Declaration, reader: Party, history: History) -> Iterato
         if may_be_unused:
             written, removed_names = _drop_removed_options(written, get_shape(read))
             yield from (Finding(f"{sent.name}.{name}", "unknown", MAYBE_CALLED) for name in removed_names)
-        findings = [*compare(written, get_shape(read), earlier=earlier).findings]
-        if history.sample is not None:
+        if history.sample is None:
+            findings = [*compare(written, get_shape(read), earlier=earlier).findings]
+        else:
             findings = _compare_with_sample(sent, read, history.sample, earlier)
         for old_read in select_matching(read, history.readers):
             findings += find_renamed_defaults(written, get_shape(old_read), get_shape(read))
@@ -123,7 +129,7 @@ def _compare_with_sample(sent: Declaration, read: Declaration, sample: Sample, e
     in `sample` show. If the sample has no record of this type, and `gap` says why it is incomplete, that stays unknown.
     """
     written = get_shape(sent)
-    contents = [record.get_content(sent) for record in sample.records if record.is_of(sent)]
+    contents = [record.get_content(sent) for record in sample.select(sent)]
     if contents:
         declared = [shape for shape in earlier if shape.unknown_reason is None]
         earlier = [*declared, keep_sent_fields(get_shape(read), contents)]

@@ -5,9 +5,10 @@ Each reader declares its topic, too. So they count only for types that no known 
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING
 
-from redbroker.app.checking.findings import History, compare_parties
+from redbroker.app.checking.findings import History, compare_parties, remove_repeats
 from redbroker.app.checking.keys import compare_keys
 from redbroker.app.checking.pairs import VERBS, is_spared, name_service
 from redbroker.app.checking.parties import is_explained
@@ -63,7 +64,6 @@ def _compare_unsent_types(
     `counterparts` are versions of this app as a sender. If one has the same shape, the type is unchanged, so only its
     breaks are reported.
     """
-    own_shapes = [sent.shape for party in counterparts for sent in party.types]
     unsent_types = [sent for sent in sender.types if not _has_known_sender(sent, parties)]
     if not unsent_types:
         return []
@@ -72,20 +72,26 @@ def _compare_unsent_types(
     if sender.is_own or reader.is_own:  # another reader may well read the keys as `str` or `bytes`
         findings += [finding for finding in compare_keys(sender, reader, parties.sample) if finding.is_break]
     for sent in unsent_types:
-        for finding in compare_parties(replace(sender, types=[sent]), reader, history):
-            is_unchanged = not finding.is_break and sent.shape in own_shapes
-            if not is_unchanged and finding not in findings:
-                findings.append(finding)
-    return findings
+        sent_findings = compare_parties(replace(sender, types=[sent]), reader, history)
+        if sent_findings and _has_shape(counterparts, sent):
+            sent_findings = [finding for finding in sent_findings if finding.is_break]
+        findings += sent_findings
+    return remove_repeats(findings)
+
+
+def _has_shape(parties: Sequence[Party], sent: Declaration) -> bool:
+    """Return whether one of the parties has a type with the same shape. It is most likely one with the same name."""
+    namesakes = (other for party in parties for other in party.select_by_name(sent.name))
+    all_types = (other for party in parties for other in party.types)
+    return any(other.shape == sent.shape for other in chain(namesakes, all_types))
 
 
 def _has_known_sender(sent: Declaration, parties: TopicParties) -> bool:
     """Return whether a sender that counts declares a type, or the newest records show one without stored types."""
     senders = [party for party in parties.senders if party.is_running or not party.is_own]
-    for known in [known for sender in senders for known in sender.types]:
-        if not (known.tags and sent.tags) or set(known.tags) & set(sent.tags):
-            return True
-    return any(record.is_of(sent) and not is_explained(record, parties.senders) for record in parties.sample.records)
+    if any(sender.select_by_tags(sent.tags) if sent.tags else sender.types for sender in senders):
+        return True
+    return any(not is_explained(record, parties.senders) for record in parties.sample.select(sent))
 
 
 def _downgrade_breaks(findings: Sequence[Finding], condition: str) -> tuple[Finding, ...]:

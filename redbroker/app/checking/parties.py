@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.declarations import NEVER_DECLARED_CODE, explain_undeclared
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 class Party:
     """One version of a service, as the sender to a topic, or with a `group`, as its reader.
 
-    It has a declaration for each type of event or job function.
+    It has a declaration for each type of event or job function. What follows from `types` is computed at its first use.
     """
 
     topic: str
@@ -30,13 +31,56 @@ class Party:
     is_own: bool = False
     """Whether it is a version of this app that the deploy replaces."""
 
-    @property
+    @cached_property
     def is_queue(self) -> bool:
         return any(declaration.is_queue for declaration in self.types)
 
-    @property
+    @cached_property
     def has_functions(self) -> bool:
         return any(declaration.is_queue and declaration.tag_field == "function" for declaration in self.types)
+
+    @cached_property
+    def tags(self) -> set[str]:
+        return {tag for declaration in self.types for tag in declaration.tags}
+
+    @cached_property
+    def unknown_reasons(self) -> list[str]:
+        """Why some of its types have no shape."""
+        return [declaration.reason for declaration in self.types if declaration.shape is None]
+
+    def select_by_tags(self, tags: Iterable[str]) -> list[Declaration]:
+        """Return the types that have one of these tags, or no tags, in their order."""
+        indexes = {index for tag in (None, *tags) for index in self._indexes_by_tag.get(tag, ())}
+        return [self.types[index] for index in sorted(indexes)]
+
+    def select_by_name(self, name: str) -> list[Declaration]:
+        return self._types_by_name.get(name, [])
+
+    def select_by_record(self, sent: Sent) -> list[Declaration]:
+        """Return the types that are for the type of event or job function of a record."""
+        fields = sent.value if isinstance(sent.value, dict) else {}
+        tags = [str(fields.get(tag_field)) for tag_field in self._tag_fields]
+        return [declaration for declaration in self.select_by_tags(tags) if sent.is_of(declaration)]
+
+    @cached_property
+    def _tag_fields(self) -> set[str]:
+        return {declaration.tag_field for declaration in self.types}
+
+    @cached_property
+    def _indexes_by_tag(self) -> dict[str | None, list[int]]:
+        """The indexes in `types` for each tag. Those of types without tags are under None."""
+        indexes_by_tag: dict[str | None, list[int]] = {}
+        for index, declaration in enumerate(self.types):
+            for tag in declaration.tags or [None]:
+                indexes_by_tag.setdefault(tag, []).append(index)
+        return indexes_by_tag
+
+    @cached_property
+    def _types_by_name(self) -> dict[str, list[Declaration]]:
+        types_by_name: dict[str, list[Declaration]] = {}
+        for declaration in self.types:
+            types_by_name.setdefault(declaration.name, []).append(declaration)
+        return types_by_name
 
 
 @dataclass
@@ -53,6 +97,11 @@ class TopicParties:
     """The running versions that declare the topic, and have not sent there."""
     sample: Sample = field(default_factory=Sample)
 
+    @cached_property
+    def unexplained_records(self) -> list[Sent]:
+        """The records of the sample that none of `senders` can have written."""
+        return [sent for sent in self.sample.records if not is_explained(sent, self.senders)]
+
 
 def get_shape(declaration: Declaration) -> Shape:
     return declaration.shape or make_unknown_shape(declaration.reason)
@@ -60,8 +109,8 @@ def get_shape(declaration: Declaration) -> Shape:
 
 def is_explained(sent: Sent, senders: Sequence[Party]) -> bool:
     """Return whether one of `senders` may have written a record: its type has all its keys, and requires no others."""
-    for declaration in [declaration for sender in senders for declaration in sender.types]:
-        if declaration.shape is None or not sent.is_of(declaration):
+    for declaration in [declaration for sender in senders for declaration in sender.select_by_record(sent)]:
+        if declaration.shape is None:
             continue
         content = sent.get_content(declaration)
         matches = list(match_fields(declaration.shape, content))
@@ -80,16 +129,15 @@ def find_parties(
     former_groups: Iterable[str],
     report: DeclarationsReport,
 ) -> TopicParties:
-    """Sort the app's declarations and the cluster's into parties, and decide which of these the deploy replaces.
+    """Sort the app's declarations for a topic and the cluster's into parties, and decide which the deploy replaces.
 
     A party is one version of a service, as the sender (without a group) or as a reader. Those that the deploy replaces
     get `is_own`. An idle sender declares the topic, but has not been seen to send there.
     """
     new_parties: dict[str, Party] = {}
     for declaration in declarations:
-        if declaration.topic == topic:
-            party = new_parties.setdefault(declaration.group, Party(topic, declaration.group, service))
-            party.types.append(declaration)
+        party = new_parties.setdefault(declaration.group, Party(topic, declaration.group, service))
+        party.types.append(declaration)
     new_sender = new_parties.pop("", None)
     deployed = _list_deployed(topic, report)
     senders = [party for party in deployed if not party.group]

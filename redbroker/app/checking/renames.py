@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence, Set
 from typing import TYPE_CHECKING
 
 from redbroker.app.checking.findings import select_matching
-from redbroker.app.checking.parties import is_explained
 from redbroker.app.checking.results import join_names
 from redbroker.app.shapes.compare import Finding
 
@@ -27,15 +26,16 @@ def find_renamed(old: Set[str], new: Set[str], other: Set[str]) -> dict[str, str
 
 def list_tags(parties: Iterable[Party]) -> set[str]:
     """Return the tags of the events that these parties send or handle. A job function is never skipped."""
-    return {tag for party in parties if not party.has_functions for known in party.types for tag in known.tags}
+    return set[str]().union(*(party.tags for party in parties if not party.has_functions))
 
 
 def find_renamed_events(old: Sequence[Party], new: Party, other: Party) -> list[Finding]:
     """Return the types of `other` that may have another tag in `new`, which replaces the deployed versions `old`."""
-    renamed = find_renamed(list_tags(old), list_tags([new]), list_tags([other]))
+    new_tags = list_tags([new])
+    renamed = find_renamed(list_tags(old), new_tags, list_tags([other]))
     findings = []
     for known in other.types:
-        has_namesake = not set(known.tags) & list_tags([new]) and select_matching(known, [new])
+        has_namesake = new_tags.isdisjoint(known.tags) and select_matching(known, [new])
         if has_namesake:  # these two are compared, which shows the new tag
             continue
         for tag in renamed.keys() & known.tags:
@@ -50,7 +50,7 @@ def find_renamed_events(old: Sequence[Party], new: Party, other: Party) -> list[
 def find_renamed_in_sample(sender: Party, reader: Party, parties: TopicParties) -> list[Finding]:
     """Return the types that this app may have renamed, if only the newest records show what it has sent so far."""
     tag_field = reader.types[0].tag_field
-    records = [sent for sent in parties.sample.records if not is_explained(sent, parties.senders)]
+    records = parties.unexplained_records
     sent_tags = {str(sent.value.get(tag_field)) for sent in records if isinstance(sent.value, dict)}
     findings = []
     for tag, new_tags in find_renamed(sent_tags, list_tags([sender]), list_tags([reader])).items():

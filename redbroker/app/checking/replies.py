@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import product
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from redbroker.app.checking.findings import find_renamed_defaults
+from redbroker.app.checking.findings import find_renamed_defaults, remove_repeats
 from redbroker.app.checking.keys import EARLIER_RELEASE
 from redbroker.app.checking.pairs import VERBS, keep_worst, name_service
 from redbroker.app.checking.renames import ONE_BY_ONE, find_renamed
@@ -23,6 +23,7 @@ from redbroker.engine.reports.declarations import REPLY_KINDS
 
 if TYPE_CHECKING:
     from redbroker.app.checking.parties import Party, TopicParties
+    from redbroker.app.declarations.listing import Declaration
 
 NOTHING = Shape((NULL,))
 NOT_FOUND = "this version does not have {name} where the deployed one has, and the check cannot see calls of request"
@@ -75,10 +76,7 @@ def _build_results(
     """Return one result for all functions that were `compared`, or none if no reply is read."""
     if not compared:
         return []
-    findings: list[Finding] = []
-    for finding in [finding for function_findings in compared for finding in function_findings]:
-        if finding not in findings:
-            findings.append(finding)
+    findings = remove_repeats(finding for function_findings in compared for finding in function_findings)
     verdict = decide_verdict(findings)
     summary = subject.replace("{verb}", VERBS[verdict])
     order = ORDER if verdict == "breaks" else ""
@@ -87,17 +85,25 @@ def _build_results(
 
 def _list_sides(party: Party) -> dict[str, Side | None]:
     """Return the side of each function of a party by name, which is empty for the only one. None for 0.12.0."""
-    sides: dict[str, Side | None] = {}
-    for declaration in [declaration for declaration in party.types if declaration.is_queue]:
-        replies = [part for part in declaration.parts if part.kind in REPLY_KINDS]
-        answers = [part for part in declaration.parts if part.kind == "answer"]
-        function = declaration.name if party.has_functions else ""
-        sides[function] = Side(replies, answers) if declaration.parts else None
-    return sides
+    declarations = [declaration for declaration in party.types if declaration.is_queue]
+    return {declaration.name if party.has_functions else "": _build_side(declaration) for declaration in declarations}
 
 
 def _select_sides(parties: Sequence[Party], function: str) -> list[Side | None]:
-    return [sides[function] for sides in map(_list_sides, parties) if function in sides]
+    """Return the side of one function in each party that has it."""
+    sides = []
+    for party in parties:
+        if party.has_functions:
+            sides += [_build_side(declaration) for declaration in party.select_by_name(function)[-1:]]
+        elif not function:
+            sides += _list_sides(party).values()
+    return sides
+
+
+def _build_side(declaration: Declaration) -> Side | None:
+    replies = [part for part in declaration.parts if part.kind in REPLY_KINDS]
+    answers = [part for part in declaration.parts if part.kind == "answer"]
+    return Side(replies, answers) if declaration.parts else None
 
 
 def _compare_as_worker(worker: Party, caller: Party, parties: TopicParties) -> Iterator[list[Finding]]:
@@ -132,7 +138,7 @@ def _compare_as_worker(worker: Party, caller: Party, parties: TopicParties) -> I
 def _compare_with_idle_caller(worker: Party, caller: Party, parties: TopicParties) -> Iterator[list[Finding]]:
     """Yield a doubt for each changed reply of a function that has no known sender, and that `caller` could ask."""
     for function, side in _list_sides(worker).items():
-        if side is None or function not in _list_sides(caller) or _select_sides(parties.senders, function):
+        if side is None or not _select_sides([caller], function) or _select_sides(parties.senders, function):
             continue
         old_sides = [old for old in _select_sides(parties.readers, function) if old]
         if _may_have_changed(side.replies[0], old_sides):

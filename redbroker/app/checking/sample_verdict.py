@@ -33,7 +33,7 @@ def judge_sample(backlog: Backlog, parties: TopicParties, disclosure: Disclosure
     [reader] = readers
     sample = parties.sample
     unexplained = _select_unexplained(parties, reader)
-    reasons = [read.reason for read in reader.types if read.shape is None]
+    reasons = reader.unknown_reasons
     subject = "the newest records that no stored type explains"
     if unexplained and reasons:
         findings = [Finding("The reader", "unknown", f"cannot be compared: {reasons[0]}")]
@@ -81,25 +81,26 @@ def _check_records(
     have changed since. If a running sender declares the type, even the newest record may be from its earlier version,
     or its delayed event. In both cases, the finding is unknown.
     """
-    running_types = [sent for party in parties.senders if party.is_running for sent in party.types if sent.shape]
+    running_senders = [party for party in parties.senders if party.is_running]
     # A script that imports job functions looks like their worker, though under another name.
     old_readers = [party for party in parties.readers if party.group == reader.group]
     newest_keys: dict[str, set[str]] = {}
     findings_by_cause: dict[str, Finding] = {}
     for tag, sent in records:
         keys = _list_keys(sent, reader)
-        is_current = newest_keys.setdefault(tag, keys) == keys and any(map(sent.is_of, reader.types))
+        is_current = newest_keys.setdefault(tag, keys) == keys and reader.select_by_record(sent)
+        is_declared = any(known.shape for party in running_senders for known in party.select_by_record(sent))
         for finding in _check_record(sent, backlog, reader, old_readers, disclosure):
             # Records that fail with the same error, or that lose the same field, are reported once.
             cause = finding.sentence if finding.kind == "rejected" else finding.path
-            if not is_current or any(map(sent.is_of, running_types)):
+            if not is_current or is_declared:
                 finding = replace(finding, kind="unknown", sentence=f"{finding.sentence}. {MAYBE_GONE}", example=None)
             findings_by_cause.setdefault(cause, finding)
     return sorted(findings_by_cause.values(), key=lambda finding: not finding.is_break)[:SHOWN_FAILURES_MAX]
 
 
 def _list_keys(sent: Sent, reader: Party) -> set[str]:
-    contents = [sent.get_content(read) for read in reader.types if sent.is_of(read)]
+    contents = [sent.get_content(read) for read in reader.select_by_record(sent)]
     return {key for content in contents if isinstance(content, dict) for key in content}
 
 
@@ -113,7 +114,7 @@ def _check_record(
         sentence = f"fails: {disclosure.describe_failure(sent.record, error)}"
         yield Finding(backlog.name_record(sent.record), "rejected", sentence, disclosure.read_example(sent.record))
         return
-    for old_read in [read for party in old_readers for read in party.types if read.tags and sent.is_of(read)]:
+    for old_read in [read for party in old_readers for read in party.select_by_record(sent) if read.tags]:
         sent_tags = {str(sent.value[old_read.tag_field])}
         for tag, new_tags in find_renamed(list_tags(old_readers), list_tags([reader]), sent_tags).items():
             yield Finding(tag, "unknown", f"is no longer handled, while {new_tags} is new. It may be a rename")
@@ -123,7 +124,7 @@ def _check_record(
     for path, is_present in new_fields.items():
         # False means that the deployed reader takes the default, too, so nothing changes.
         if dropped_paths and not is_present and old_fields.get(path) is not False:
-            name = next(read.name for read in reader.types if sent.is_of(read))
+            name = reader.select_by_record(sent)[0].name
             sentence = f"is not sent and takes its default, while {min(dropped_paths)} is no longer read"
             yield Finding(f"{name}.{path}", "takes_default", sentence, disclosure.read_example(sent.record))
 
@@ -131,7 +132,7 @@ def _check_record(
 def _match_paths(sent: Sent, readers: Sequence[Party]) -> dict[str, bool]:
     """Return the paths of the fields that these readers find in a record, or default, and whether it has each."""
     paths: dict[str, bool] = {}
-    for read in [read for reader in readers for read in reader.types if sent.is_of(read)]:
+    for read in [read for reader in readers for read in reader.select_by_record(sent)]:
         for match in match_fields(get_shape(read), sent.get_content(read)):
             if match.is_present or not match.field.required:
                 paths[match.path] = match.is_present or paths.get(match.path, False)

@@ -47,6 +47,26 @@ class Sample:
 
     records: list[Sent] = field(default_factory=list)
     gap: str = ""
+    _indexes_by_field: dict[str, dict[str, list[int]]] = field(default_factory=dict, init=False, compare=False)
+    """For each field that has been searched for tags, the indexes in `records` for each of its values."""
+
+    def select(self, declaration: Declaration) -> list[Sent]:
+        """Return the records of a type of event or job function. `records` must not change afterwards."""
+        if not declaration.tags:
+            return self.records
+        tag_field = declaration.tag_field
+        if tag_field not in self._indexes_by_field:
+            self._indexes_by_field[tag_field] = self._index_by_tag(tag_field)
+        indexes_by_tag = self._indexes_by_field[tag_field]
+        indexes = {index for tag in declaration.tags for index in indexes_by_tag.get(tag, ())}
+        return [self.records[index] for index in sorted(indexes)]
+
+    def _index_by_tag(self, tag_field: str) -> dict[str, list[int]]:
+        indexes_by_tag: dict[str, list[int]] = {}
+        for index, sent in enumerate(self.records):
+            if isinstance(sent.value, dict):
+                indexes_by_tag.setdefault(str(sent.value.get(tag_field)), []).append(index)
+        return indexes_by_tag
 
 
 class Match(NamedTuple):

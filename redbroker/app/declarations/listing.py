@@ -1,9 +1,10 @@
 """Lists what an app sends and reads, with the shape of each type. Only a process that declares them imports this."""
 
-from collections.abc import Iterable, Iterator
+import functools
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from types import NoneType
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NewType, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, NewType, Union, get_args, get_origin
 
 from pydantic import Discriminator, Tag
 
@@ -52,11 +53,27 @@ class Declaration:
     parts: tuple[Part, ...] = ()
 
 
-class Tagging(NamedTuple):
-    """The field that names the type of an event, and the type for each of its values. Empty without such a field."""
+class EventDescriber:
+    """Describes the types of events of one topic. It does that once for each type, however many groups read it."""
 
-    field: str
-    members_by_tag: dict[Any, Any]
+    def __init__(self, topic: TypedTopic[Any, Any]) -> None:
+        self._topic = topic
+        self._tag_field, self.tags_by_member = _find_tags(topic)
+        self._declarations: dict[tuple[Role, Any], Declaration] = {}
+
+    @functools.cached_property
+    def _hooked_members(self) -> dict[Any, Any]:
+        return _keep_hooks(self._topic.value_type)
+
+    def declare(self, role: Role, member: Any) -> Declaration:
+        """Return the declaration for one member of the topic's union, with its tags and without a group."""
+        if (role, member) not in self._declarations:
+            tags = tuple(self.tags_by_member.get(member, ()))
+            declaration = _declare(role, self._topic, format_type(member), self._hooked_members[member])
+            self._declarations[role, member] = replace(
+                declaration, tag_field=self._tag_field if tags else "", tags=tags
+            )
+        return self._declarations[role, member]
 
 
 def list_declarations(app: Any) -> list[Declaration]:
@@ -86,11 +103,12 @@ def iterate_declarations(declared: Declarations) -> Iterator[Declaration]:
     for name, kind in evidence.items():
         if name not in declared.topics:
             yield Declaration("send", name, "", "", None, "it does not declare the topic", evidence=kind)
+    get_describer = functools.cache(EventDescriber)
     for subscription in declared.subscriptions:
         inbox = subscription.options["inbox"]
         inboxes = declared.inboxes if inbox is None else [inbox]  # without the option, its handler may call `is_new`
         inbox_ms = min((candidate._keep_ms for candidate in inboxes), default=0)
-        for declaration in _declare_read_types(declared.topics[subscription.topic.name], subscription):
+        for declaration in _declare_read_types(declared.topics[subscription.topic.name], subscription, get_describer):
             yield replace(declaration, inbox_ms=inbox_ms)
     for name in declared.broadcasts:
         yield declare_type("read", declared.topics[name], group=BROADCAST)
@@ -101,60 +119,64 @@ def iterate_declarations(declared: Declarations) -> Iterator[Declaration]:
             yield declaration
 
 
-def _declare_read_types(topic: TypedTopic[Any, Any], subscription: Subscription) -> Iterator[Declaration]:
+def _declare_read_types(
+    topic: TypedTopic[Any, Any],
+    subscription: Subscription,
+    get_describer: Callable[[TypedTopic[Any, Any]], EventDescriber],
+) -> Iterator[Declaration]:
     """Yield a declaration for each type of event that has a handler of its own, or one for all values of the topic."""
     if Any in subscription.functions:
         yield declare_type("read", topic, group=subscription.group)
     members = [member for member in subscription.functions if member not in (Any, NoneType)]
-    if members:
-        yield from _declare_members("read", topic, members, _find_tags(topic), group=subscription.group)
+    for member in members:
+        yield replace(get_describer(topic).declare("read", member), group=subscription.group)
 
 
 def declare_sent_types(topic: TypedTopic[Any, Any]) -> Iterator[Declaration]:
     """Yield a declaration for each type of event if they have tags, and otherwise one for all values of the topic."""
-    tagging = _find_tags(topic)
-    if not tagging.members_by_tag:
+    describer = EventDescriber(topic)
+    if not describer.tags_by_member:
         yield declare_type("send", topic)
-    yield from _declare_members("send", topic, dict.fromkeys(tagging.members_by_tag.values()), tagging)
+    for member in describer.tags_by_member:
+        yield describer.declare("send", member)
 
 
-def _declare_members(
-    role: Role, topic: TypedTopic[Any, Any], members: Iterable[Any], tagging: Tagging, *, group: str = ""
-) -> Iterator[Declaration]:
-    """Yield a declaration for each of these types of events, with its tags."""
-    for member in members:
-        tags = tuple(str(tag) for tag, tagged_member in tagging.members_by_tag.items() if tagged_member is member)
-        declaration = declare_type(role, topic, group=group, member=member)
-        yield replace(declaration, tag_field=tagging.field if tags else "", tags=tags)
+def declare_type(role: Role, topic: TypedTopic[Any, Any], *, group: str = "") -> Declaration:
+    """Return the declaration for all values of a topic."""
+    declaration = _declare(role, topic, format_type(topic.value_type), topic.value_type)
+    return replace(declaration, group=group)
 
 
-def declare_type(role: Role, topic: TypedTopic[Any, Any], *, group: str = "", member: Any = None) -> Declaration:
-    """Return the declaration for all values of a topic, or for one `member` of its union."""
-    value_type = topic.value_type if member is None else _keep_hooks(member, topic.value_type)
+def _declare(role: Role, topic: TypedTopic[Any, Any], name: str, value_type: Any) -> Declaration:
     reason = _explain_missing_shape(topic)
     return Declaration(
         role=role,
         topic=topic.name,
-        group=group,
-        name=format_type(topic.value_type if member is None else member),
+        group="",
+        name=name,
         shape=None if reason else describe(role, value_type),
         reason=reason,
         parts=(declare_key(topic, writes=role == "send"),),
     )
 
 
-def _keep_hooks(member: Any, union: Any) -> Any:
-    """Return a member of a union with the validators and serializers that `Annotated` puts around it there."""
+def _keep_hooks(union: Any) -> dict[Any, Any]:
+    """Return for each member of a union its type with the validators and serializers that `Annotated` adds there."""
     if isinstance(union, NewType):
-        return _keep_hooks(member, union.__supertype__)
+        return _keep_hooks(union.__supertype__)
     if get_origin(union) is Union:
-        return _keep_hooks(member, next(part for part in get_args(union) if member in members_of(part)))
+        hooked_members: dict[Any, Any] = {}
+        for part in reversed(get_args(union)):  # the first part with a member wins
+            hooked_members |= _keep_hooks(part)
+        return hooked_members
     if get_origin(union) is not Annotated:
-        return member
+        return {union: union}
     inner_type, *metadata = get_args(union)
     hooks = [item for item in metadata if _is_hook(item)]
-    hooked_member = _keep_hooks(member, inner_type)
-    return Annotated[hooked_member, *hooks] if hooks else hooked_member
+    hooked_members = _keep_hooks(inner_type)
+    if not hooks:
+        return hooked_members
+    return {member: Annotated[hooked_member, *hooks] for member, hooked_member in hooked_members.items()}
 
 
 def _is_hook(metadata: object) -> bool:
@@ -177,13 +199,23 @@ def _explain_missing_shape(topic: TypedTopic[Any, Any]) -> str:
     return ""
 
 
-def _find_tags(topic: TypedTopic[Any, Any]) -> Tagging:
-    """Return how the events of a topic name their type. That is slow: it builds the JSON Schemas of all of them."""
-    members = [member for member in members_of(topic.value_type) if member is not NoneType]
-    if _explain_missing_shape(topic) or not members:
-        return Tagging("", {})
+def list_members(topic: TypedTopic[Any, Any]) -> list[Any]:
+    """Return the types of a topic's events in which tags are searched. Empty if they do not show what records have."""
+    if _explain_missing_shape(topic):
+        return []
+    return [member for member in members_of(topic.value_type) if member is not NoneType]
+
+
+def _find_tags(topic: TypedTopic[Any, Any]) -> tuple[str, dict[Any, list[str]]]:
+    """Return the field that names the type of an event, and its values for each type. Empty without such a field."""
+    members = list_members(topic)
+    if not members:
+        return "", {}
     try:
         keys, members_by_tag = find_tag_field(members)
     except Exception:  # a name in a type may be undefined. Its shape then says so
-        return Tagging("", {})
-    return Tagging(keys[0], members_by_tag)
+        return "", {}
+    tags_by_member: dict[Any, list[str]] = {}
+    for tag, member in members_by_tag.items():
+        tags_by_member.setdefault(member, []).append(str(tag))
+    return keys.read_alias, tags_by_member

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 import pydantic.dataclasses  # noqa: F401 - `encode_shape` would import it while handlers run
 
-from redbroker.app.declarations.listing import Declaration, iterate_declarations
+from redbroker.app.declarations.listing import Declaration, iterate_declarations, list_members
 from redbroker.app.shapes.shape import Shape, encode_shape
+from redbroker.app.values.tag_fields import find_literal_fields
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.reports.declarations import (
@@ -158,6 +159,7 @@ class Declarer:
         """Return the list of all that the app may send, and of what this process reads. Keep their types' shapes."""
         counts = self._count_declared()
         reply_count = self._count_replies()
+        await self._inspect_event_types()
         entries = []
         for declaration in iterate_declarations(self._declared):
             if declaration.role == "send" or declaration.group in self._groups:
@@ -167,6 +169,14 @@ class Declarer:
         self._described_reply_count = reply_count
         self._manifest_count += 1
         return build_manifest(self._service, entries)
+
+    async def _inspect_event_types(self) -> None:
+        """Fill the cache of `find_literal_fields` in short steps. The tags of a topic need it for all its types."""
+        for topic in list(self._declared.topics.values()):
+            for member in list_members(topic):
+                with contextlib.suppress(Exception):  # the declaration of such a type has the reason
+                    find_literal_fields(member)
+                await asyncio.sleep(0)
 
     def _keep_shape(self, shape: Shape | None) -> str:
         """Keep a shape in its encoded form, and return its hash. Empty for None."""

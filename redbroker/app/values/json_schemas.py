@@ -52,6 +52,14 @@ def json_schema_of(data_type: Any, mode: JsonSchemaMode = "serialization", by_al
     return root_definition | schema
 
 
+def has_aliases(data_type: Any) -> bool:
+    """Return whether `by_alias` can change the JSON Schema of a type. With msgspec, it never does."""
+    if has_structs(data_type):
+        return False
+    parts = walk_schema(TypeAdapter(data_type).core_schema)
+    return any("validation_alias" in part or "serialization_alias" in part or "alias" in part for part in parts)
+
+
 def written_schema(data_type: Any) -> dict[str, Any]:
     """Return the JSON Schema of the values that the app sends for a type.
 

@@ -1,11 +1,13 @@
 """Finds the field of JSON that shows which member of a union a record is."""
 
+import functools
 import re
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from pydantic.json_schema import JsonSchemaMode
 
-from redbroker.app.values.json_schemas import json_schema_of
+from redbroker.app.values.json_schemas import has_aliases, json_schema_of
 from redbroker.app.values.value_types import format_type
 from redbroker.base.types import TAGS
 
@@ -30,7 +32,7 @@ def find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
 
     Among several such fields, `type` is preferred, then the other usual names. Raises TypeError unless one is left.
     """
-    literal_fields = [_find_literal_fields(member) for member in members]
+    literal_fields = [find_literal_fields(member) for member in members]
     candidates: dict[FieldKeys, dict[Any, Any]] = {}
     # Only a field that all members have can be the tag.
     for keys in set(literal_fields[0]).intersection(*literal_fields):
@@ -82,19 +84,25 @@ def list_field_names(member: Any) -> set[str]:
     return names
 
 
-def _find_literal_fields(member: Any) -> dict[FieldKeys, list[Any]]:
-    """Return the possible values of each `Literal` or enum field of a class, except for fields that can be None."""
+@functools.cache
+def find_literal_fields(member: Any) -> Mapping[FieldKeys, list[Any]]:
+    """Return the possible values of each `Literal` or enum field of a class, except for fields that can be None.
+
+    The first call for a class is slow, because it builds JSON Schemas.
+    """
 
     def fields_in(mode: JsonSchemaMode, *, by_alias: bool) -> dict[str, Any]:
         fields: dict[str, Any] = json_schema_of(member, mode, by_alias).get("properties", {})
         return fields
 
-    # Each pair of schemas lists the same fields in the same order.
     read_by_alias = fields_in("validation", by_alias=True)
-    read_by_name = fields_in("validation", by_alias=False)
-    written_by_name = fields_in("serialization", by_alias=False)
-    written_by_alias = fields_in("serialization", by_alias=True)
-    written_aliases = dict(zip(written_by_name, written_by_alias, strict=True))
+    read_by_name = read_by_alias
+    written_aliases = {}
+    if has_aliases(member):  # each pair of schemas lists the same fields in the same order
+        read_by_name = fields_in("validation", by_alias=False)
+        written_by_name = fields_in("serialization", by_alias=False)
+        written_by_alias = fields_in("serialization", by_alias=True)
+        written_aliases = dict(zip(written_by_name, written_by_alias, strict=True))
     literal_fields = {}
     for (read_alias, field), name in zip(read_by_alias.items(), read_by_name, strict=True):
         if field.keys() & {"enum", "const"} and None not in field.get("enum", ()):
