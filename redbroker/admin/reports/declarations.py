@@ -4,6 +4,7 @@ The versions that run count. If none runs, the one that has run last does.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple, NotRequired, TypedDict
 
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
@@ -108,11 +109,12 @@ class Version(NamedTuple):
     is_running: bool
     stored: SeenManifest | None = None
     reason: str = ""
+    entries_by_use: Mapping[tuple[str, str], list[Entry]] = MappingProxyType({})
+    """The entries of `stored`, by their topic and group."""
 
     def list_entries(self, topic: str, group: str) -> list[Entry]:
         """Return what it reads from a topic in a group, or with an empty `group`, what it could send to it."""
-        entries = self.stored.manifest.entries if self.stored else ()
-        return [entry for entry in entries if entry.topic == topic and entry.group == group]
+        return self.entries_by_use.get((topic, group), [])
 
 
 class Use(NamedTuple):
@@ -139,22 +141,26 @@ async def load_declarations(engine: Engine, extensions: ReportExtensions, reques
     topics = sorted(facts.topics.intersection(request.options.get("topics", "").split(",")))
     manifests = await load_manifests(engine.activity)
     versions = Versions(facts, manifests, await load_sends(engine.activity))
-    hidden_groups = all_facts.groups.keys() - facts.groups.keys()
     all_versions = Versions(all_facts, manifests, sends=())
+    groups_by_topic = all_versions.find_possible_groups()
     former_names = {(rename["old"], rename["topic"]) for rename in await engine.load_renames()}
     uses: list[Use] = []
     hidden_uses: list[Use] = []
+    idle_uses: list[Use] = []
     for name in topics:
         topic = engine.topics.get(name)
         created_ms = topic.created_ms if topic else facts.now_ms
-        uses += [Use(name, "", version) for version in versions.list_senders(name, created_ms)]
-        for group in sorted(facts.groups):
-            uses += versions.list_reads(name, group, created_ms, is_renamed=(group, name) in former_names)
-        uses += [Use(name, BROADCAST, version) for version in versions.list_running_readers(name, BROADCAST)]
-        for group in hidden_groups:
-            hidden_uses += all_versions.list_reads(name, group, created_ms, is_renamed=(group, name) in former_names)
-        uses += [Use(name, group, Version("", 0, False, reason=UNREADABLE)) for group in facts.unreadable_groups]
-    idle_uses = [Use(name, "", version) for name in topics for version in versions.list_idle_senders(name, uses)]
+        topic_uses = [Use(name, "", version) for version in versions.list_senders(name, created_ms)]
+        for group in sorted(groups_by_topic.get(name, ())):
+            is_renamed = (group, name) in former_names
+            if group in facts.groups:
+                topic_uses += versions.list_reads(name, group, created_ms, is_renamed=is_renamed)
+            else:
+                hidden_uses += all_versions.list_reads(name, group, created_ms, is_renamed=is_renamed)
+        topic_uses += [Use(name, BROADCAST, version) for version in versions.list_running_readers(name, BROADCAST)]
+        topic_uses += [Use(name, group, Version("", 0, False, reason=UNREADABLE)) for group in facts.unreadable_groups]
+        idle_uses += [Use(name, "", version) for version in versions.list_idle_senders(name, topic_uses)]
+        uses += topic_uses
     idle_rows = await _load_rows(engine, idle_uses)
     for row in idle_rows:
         row["evidence"] = ""
@@ -188,7 +194,23 @@ class Versions:
             reports = reports_by_version.get(stored.manifest.version, [])
             seen_ms = max([stored.time_ms, *(seen.time_ms for seen in reports)])
             is_running = any(map(facts.is_running, reports))
-            self._declared.append(Version(stored.manifest.service, seen_ms, is_running, stored))
+            entries_by_use: dict[tuple[str, str], list[Entry]] = {}
+            for entry in stored.manifest.entries:
+                entries_by_use.setdefault((entry.topic, entry.group), []).append(entry)
+            service = stored.manifest.service
+            self._declared.append(Version(service, seen_ms, is_running, stored, entries_by_use=entries_by_use))
+
+    def find_possible_groups(self) -> dict[str, set[str]]:
+        """Return for each topic the groups that show a sign of reading it, or that a manifest names as its readers."""
+        pairs = [pair for version in self._declared for pair in version.entries_by_use]
+        for name, group in self._facts.groups.items():
+            member_topics = [topic for member in group.members for topic in member.topics]
+            pairs += [(topic, name) for topic in (name, *member_topics, *group.lags, *group.last_services)]
+        groups_by_topic: dict[str, set[str]] = {}
+        for topic, name in pairs:
+            if name in self._facts.groups:
+                groups_by_topic.setdefault(topic, set()).add(name)
+        return groups_by_topic
 
     def list_reads(self, topic: str, group: str, created_ms: int, *, is_renamed: bool) -> list[Use]:
         """Return a use for each of `list_readers`. Under a former name of a group, only running versions count."""
