@@ -3,6 +3,7 @@
 import asyncio
 import re
 import time
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -171,4 +172,10 @@ class CopyReader:
 
 
 def _match_any(texts: Collection[str]) -> re.Pattern[bytes]:
-    return re.compile("|".join(map(re.escape, sorted(texts))).encode())
+    """Return a pattern for these texts. It has each topic once, or the search would try each text at each letter."""
+    rests_by_topic = defaultdict[str, list[str]](list)
+    for text in sorted(texts):
+        topic, slash, rest = text.partition("/")
+        rests_by_topic[topic].append(re.escape(slash + rest))
+    branches = [f"{re.escape(topic)}(?:{'|'.join(rests)})" for topic, rests in rests_by_topic.items()]
+    return re.compile("|".join(branches).encode())
