@@ -49,8 +49,6 @@ class Siblings:
         """The hashes of the whole records that may have had results in a stream application before they failed."""
         self._without_results: set[bytes] = set()
         """The hashes of the records that have a dead letter without such a warning."""
-        self._count = 0
-        self._nbytes = 0
         self.notes: set[str] = set()
         """Warnings about the dead letters that were loaded and taken so far."""
 
@@ -113,7 +111,12 @@ class Siblings:
 
         `closed` has for each partition the offsets that were resent or dismissed. These are left out, except at the
         positions `included`. `is_sent` returns whether the resend is to send a dead letter.
+
+        If `included` has any, the resend sends only these. So only dead letters with their contents are compared.
         """
+        contents = await _hash_contents_at(cluster, topic, included) if included else None
+        count = 0
+        nbytes = 0
         starts, ends = await resolve_span(cluster, topic, positions=())
         for partition, start in starts.items():
             first_open = _find_first_open(closed[partition], start, ends[partition])
@@ -123,13 +126,16 @@ class Siblings:
             position = (dead_letter.partition, dead_letter.record.offset)
             if dead_letter.record.offset in closed[dead_letter.partition] and position not in included:
                 continue
-            if self._count >= COMPARED_MAX or self._nbytes >= COMPARED_BYTES_MAX:
+            if count >= COMPARED_MAX or nbytes >= COMPARED_BYTES_MAX:
                 self.notes.add(
                     f"{topic.name} has too many open dead letters to compare them all."
                     " So a record that has several dead letters may be sent once for each."
                 )
                 return
-            self.add(dead_letter, is_sent=is_sent(dead_letter))
+            count += 1
+            nbytes += len(dead_letter.record.value or b"")
+            if contents is None or _hash_content(dead_letter) in contents:
+                self.add(dead_letter, is_sent=is_sent(dead_letter))
 
     def add(self, dead_letter: DeadLetter, *, is_sent: bool) -> None:
         """Compare a dead letter with the others from now on. `is_sent` is whether the resend is to send it.
@@ -151,8 +157,16 @@ class Siblings:
             self._without_results.add(digest)
         if whole is None and is_sent:
             self._sent_whole.add(digest)
-        self._count += 1
-        self._nbytes += len(dead_letter.record.value or b"")
+
+
+def _hash_content(dead_letter: DeadLetter) -> int:
+    """Return a number that siblings have in common. It costs far less than `identify`."""
+    return hash((dead_letter.record.key, dead_letter.record.value))
+
+
+async def _hash_contents_at(cluster: Cluster, topic: Topic, positions: Collection[Position]) -> set[int]:
+    letters = read_dead_letters(cluster, topic, await resolve_span(cluster, topic, positions))
+    return {_hash_content(letter) async for letter in letters if (letter.partition, letter.record.offset) in positions}
 
 
 def _find_first_open(closed: OffsetRanges, start: int, end: int) -> int:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -66,12 +67,12 @@ def create_with_record(teams: Teams, topic: str) -> None:
     teams.redis.out(f"produce {topic} --file", teams.file("record", "tea\n"))
 
 
-def bury(teams: Teams, dlq: str, topic: str, *groups: str) -> None:
+def bury(teams: Teams, dlq: str, topic: str, *groups: str, value: str = "tea") -> None:
     """Write a dead letter of the record `topic:0:0` for each group."""
     for group in groups:
         headers = ["attempt=3", f"origin={topic}/0/0/1700000000000", f"group={group}", "cause=ValueError: no"]
         options = [f"-Hredbroker-{header}" for header in headers]
-        teams.redis.out(f"produce {dlq} -p 0 --file", teams.file("record", "tea\n"), *options)
+        teams.redis.out(f"produce {dlq} -p 0 --file", teams.file("record", f"{value}\n"), *options)
 
 
 def succeed(commands: Commands, line: str, *more: str) -> str:
@@ -222,6 +223,16 @@ def test_a_login_appends_a_record_once_for_the_dead_letter_that_it_names_and_for
     assert (result["sent"], result["merged"]) == ({"a.carts": 1}, 2)
     assert alice.json("dlq resend a.carts.dlq --all --yes")["sent"] == {}
     assert alice.json("dlq resend a.carts.dlq 0:0 0:2 --yes")["sent"] == {"a.carts": 1}
+
+
+def test_a_named_dead_letter_is_compared_only_with_those_of_its_value(teams: Teams) -> None:
+    teams.redis.out("topic create drinks")
+    bury(teams, "drinks.dlq", "drinks", "billing", "mailer", value="milk")
+    bury(teams, "drinks.dlq", "drinks", "billing", "mailer")
+    with patch.object(siblings.Siblings, "add", autospec=True, side_effect=siblings.Siblings.add) as add:
+        result = teams.redis.json("dlq resend drinks.dlq 0:3 --yes")
+    assert (result["sent"], result["merged"]) == ({"drinks": 1}, 1)
+    assert {call.args[1].record.offset for call in add.call_args_list} == {2, 3}
 
 
 def test_the_command_warns_if_not_all_dead_letters_are_compared(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
