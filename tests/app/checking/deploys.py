@@ -5,7 +5,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
-from typing import Annotated, Any, Literal, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NotRequired, TypedDict, Union
 
 from pydantic import AfterValidator, TypeAdapter, create_model
 
@@ -63,6 +63,18 @@ def declare_function(function: Any) -> list[Declaration]:
     app = RedBroker("redis://127.0.0.1:1")
     app.queue("orders").function(name="resize")(function)
     return list_declarations(app)
+
+
+def build_app_with_types(count: int, *, group_count: int = 0, **fields: Any) -> RedBroker:
+    """Return an app whose topic has `count` types of events with these fields. Each group handles all of them."""
+    types = [create_model(f"Event{number}", type=Literal[f"e{number}"], **fields) for number in range(count)]
+    app = RedBroker("redis://127.0.0.1:1")
+    topic = app.topic("orders", value=Union[tuple(types)])  # noqa: UP007
+    for number in range(group_count):
+        group = topic.group(f"group-{number}")
+        for event_type in types:
+            group.on(event_type)(lambda event: None)
+    return app
 
 
 def build_row(declaration: Declaration, service: str) -> dict[str, Any]:
