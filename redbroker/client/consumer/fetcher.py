@@ -4,6 +4,8 @@
           ▲                       │ no new records
           └── wait until records are appended, the caller polls, seeks or pauses, or partitions change
 
+A small batch comes with its notification. It is buffered, and the wait goes on.
+
 If Redis is unreachable, the fetcher retries. Errors that only the caller can solve, as a truncated log, are stored in
 `PartitionState.error`, and raised when the caller polls.
 """

@@ -52,10 +52,12 @@ class LogFetches:
         self, reads: Sequence[tuple[Read, Any]], timeout_s: float, take: Callable[[int, ReadResult], bool]
     ) -> None:
         """Wait until one of these reads may have new records that `take` has not got, at most `timeout_s`."""
-        next_reads = list(reads)
+        next_reads = dict(enumerate(reads))
 
         def take_published(index: int) -> int | None:
-            read, last_result = next_reads[index]
+            if index not in next_reads:  # it has ended the wait, and the same batch may be announced again
+                return None
+            read, last_result = next_reads.pop(index)
             result = self._log.read_published(read, last_result)
             if result is None or not take(index, result):
                 return None

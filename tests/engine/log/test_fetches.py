@@ -139,6 +139,25 @@ async def test_one_wait_takes_small_batches_until_one_needs_a_read(log: Log, top
     assert len(taken) == 3
 
 
+async def test_a_batch_is_offered_once_if_it_is_announced_twice(log: Log, topic: Topic, reader: Reader) -> None:
+    """A process that has appended the batch itself learns of it from the reply, and from the notification."""
+    notifications = reader.log._notifications
+    await put(log, topic, a_batch())
+    await until(lambda: notifications.get_batch(reader.channel))
+    offered = []
+
+    def take_and_end_wait(index: int, result: ReadResult) -> bool:
+        offered.append(result)
+        return False
+
+    waiting = asyncio.create_task(reader.fetches.wait([(reader.read, reader.last_result)], 60, take_and_end_wait))
+    await asyncio.sleep(0)
+    for _ in range(2):
+        notifications.advance(reader.channel, 1, notifications.get_counter(reader.channel))
+    await waiting
+    assert len(offered) == 1
+
+
 async def test_no_batch_is_skipped_if_several_arrive(log: Log, topic: Topic, reader: Reader) -> None:
     for size in (10, 3_000, 10):
         await put(log, topic, a_batch(size=size))
