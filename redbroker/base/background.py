@@ -26,11 +26,17 @@ Step = Callable[[], Awaitable[object]]
 
 
 def start_own_task[T](work: Coroutine[Any, Any, T], context: contextvars.Context | None = None) -> asyncio.Task[T]:
-    """Run background work in a task that the program's task factory does not see.
+    """Run work in a task that begins in the next iteration of the event loop. Callers rely on that.
 
-    Sentry's factory gives each task a span, and Python warns if such a task is cancelled before it has begun.
+    The program's task factory does not see it. An eager one would begin it at once, and Sentry's would give it a span,
+    and report its error although we handle that.
     """
     return asyncio.Task(work, loop=asyncio.get_running_loop(), context=context)
+
+
+def ensure_own_future[T](awaitable: Awaitable[T]) -> asyncio.Future[T]:
+    """Return a future as it is, and run a coroutine with `start_own_task`."""
+    return start_own_task(awaitable) if asyncio.iscoroutine(awaitable) else asyncio.ensure_future(awaitable)
 
 
 class TaskSet(set[asyncio.Task[Any]]):
@@ -40,12 +46,8 @@ class TaskSet(set[asyncio.Task[Any]]):
     """
 
     def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run the coroutine in a new task, which stays in this set until it ends.
-
-        The task begins in the next iteration of the event loop, also if the program has set an eager task factory.
-        Callers rely on that to collect more work for it.
-        """
-        return self.keep(asyncio.create_task(work, eager_start=False))
+        """Run the coroutine with `start_own_task`. The task stays in this set until it ends."""
+        return self.keep(start_own_task(work))
 
     def keep[T](self, task: asyncio.Task[T]) -> asyncio.Task[T]:
         """Add a task to this set until it ends, and return it."""
@@ -179,7 +181,7 @@ async def run_all(*awaitables: Awaitable[Any]) -> list[Any]:
     of the arguments. So if several fail, the error of the first argument among them is raised, even if another one
     failed sooner.
     """
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
+    tasks = [ensure_own_future(awaitable) for awaitable in awaitables]
     try:
         results = []
         for task in tasks:
@@ -194,7 +196,7 @@ async def run_all(*awaitables: Awaitable[Any]) -> list[Any]:
 
 async def run_until_first_ends(*awaitables: Awaitable[Any]) -> None:
     """Run the awaitables concurrently until one ends, and then cancel the others. Raises its error, if any."""
-    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
+    tasks = [ensure_own_future(awaitable) for awaitable in awaitables]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
 from redbroker.base.ports import is_ipv6_wildcard, open_port
@@ -436,8 +437,8 @@ async def serving(
     """Run a server during the `async with` block. It drains at the end."""
     server = Server(engine, settings, extensions, console)
     # Not a task group, because that would wrap exceptions of the block in an ExceptionGroup.
-    running = asyncio.create_task(server.run())
-    ready = asyncio.create_task(server.ready.wait())
+    running = start_own_task(server.run())
+    ready = start_own_task(server.ready.wait())
     try:
         await asyncio.wait((running, ready), return_when=asyncio.FIRST_COMPLETED)
         if running.done():

@@ -23,6 +23,7 @@ from redbroker.admin.reports.delayed_events import DelayedEventsRow, summarize_t
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
 from redbroker.base.types import split_into_chunks
@@ -267,7 +268,7 @@ class History:
         """
         if self._facts_load is None or (self._facts_load.done() and self._facts_sample is not self._newest):
             self._facts_sample = self._newest
-            self._facts_load = asyncio.create_task(self._read_service_facts(self._newest.group_lags))
+            self._facts_load = start_own_task(self._read_service_facts(self._newest.group_lags))
         facts_load = self._facts_load
         await asyncio.wait({facts_load}, timeout=FACTS_WAIT_S)
         return facts_load.result() if facts_load.done() else None
@@ -298,7 +299,7 @@ class History:
     def _start_or_join_sample(self) -> asyncio.Task[None]:
         """Return the task that reads a sample now. Start one if there is none."""
         if self._sampling is None:
-            self._sampling = asyncio.create_task(self._sample())
+            self._sampling = start_own_task(self._sample())
         return self._sampling
 
     async def _sample(self) -> None:

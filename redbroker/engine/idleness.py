@@ -11,7 +11,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import KafkaError
 
 AWAKE_S = 15.0
@@ -56,7 +56,7 @@ class Idleness:
             return self._catching_up
         self.last_use_s = self._now_s()
         if self.last_use_s >= self._awake_until_s and self._catching_up is None:
-            self._catching_up = asyncio.create_task(self._run_catch_up())
+            self._catching_up = start_own_task(self._run_catch_up())
         self._awake_until_s = self.last_use_s + AWAKE_S
         return self._catching_up
 

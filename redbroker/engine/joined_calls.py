@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.background import ensure_own_future
 from redbroker.base.errors import KafkaError
 from redbroker.engine.scripts import LUA, Script, joined_script, script
 from redbroker.engine.slots import key_slot
@@ -187,7 +188,7 @@ class JoinedCalls:
             reply = self._storage.run(lua_script, keys, args)
         else:
             reply = self._storage.run_acked(lua_script, keys, args, replicas=kind.replicas, timeout_ms=kind.timeout_ms)
-        return asyncio.ensure_future(reply)
+        return ensure_own_future(reply)
 
 
 def pack_columns[T](rows: Iterable[Sequence[T]]) -> tuple[str, list[T]]:

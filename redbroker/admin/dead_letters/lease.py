@@ -1,10 +1,10 @@
 """Lets only one process at a time resend or dismiss the dead letters of a topic."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.periodic import repeat
 from redbroker.engine.log.offset_ranges import LEASE_MS
@@ -26,7 +26,7 @@ async def hold_lease(sender: Sender) -> AsyncIterator[None]:
             f"Another process resends or dismisses dead letters of {sender.topic.name}; fix: wait until it ends."
             f" If it was killed, repeat this in {wait_ms / 1_000:.0f} s."
         )
-    renewal = asyncio.create_task(repeat("The renewal of the lease", sender.lease, renewal_interval_s))
+    renewal = start_own_task(repeat("The renewal of the lease", sender.lease, renewal_interval_s))
     try:
         yield
     finally:

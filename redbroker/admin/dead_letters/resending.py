@@ -37,7 +37,7 @@ from redbroker.admin.dead_letters.reruns import Route, Routes, append_rerun, cre
 from redbroker.admin.dead_letters.siblings import Position, Siblings
 from redbroker.admin.dead_letters.unread_topics import UnreadTopics
 from redbroker.admin.wording import generalize_cause
-from redbroker.base.background import await_shielded
+from redbroker.base.background import await_shielded, ensure_own_future
 from redbroker.base.command_lines import continue_message
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.resent_header import CORRECTED_HEADER, build_corrected_headers, build_resent_headers
@@ -546,7 +546,7 @@ async def _prepare_target(cluster: Cluster, copy: _Copy) -> str:
 
 async def _finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
     """Await the work. If Ctrl-C cancels this task meanwhile, let the work finish, and then raise `CancelledError`."""
-    task = asyncio.ensure_future(work)
+    task = ensure_own_future(work)
     try:
         await await_shielded(task)
     except asyncio.CancelledError:

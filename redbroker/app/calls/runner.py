@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Literal
 from redbroker.app.calls.failures import Failures
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import Threads
-from redbroker.base.background import await_shielded
+from redbroker.base.background import await_shielded, start_own_task
 from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.troubles import Owner
 from redbroker.client.consumer.consumer import Consumer
@@ -63,7 +63,7 @@ class Runner(ABC):
         If the runner is already stopping after a failure, a cancellation waits for that instead of interrupting it.
         Otherwise finished work would be repeated, and the group would keep the member until its session expires.
         """
-        run_task = asyncio.create_task(self._run())
+        run_task = start_own_task(self._run())
         try:
             await await_shielded(run_task)
         except asyncio.CancelledError as cancelled:

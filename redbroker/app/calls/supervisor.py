@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 
 
 class Supervisor:
@@ -24,7 +24,7 @@ class Supervisor:
 
         By default, `Supervisor.stop` cancels the task. With `stops=False` it does not, and the caller must cancel it.
         """
-        task = asyncio.create_task(work)
+        task = start_own_task(work)
         task.add_done_callback(self._on_task_done)
         if stops:
             self._tasks[task] = None

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 
 from redbroker.app.calls.error_context import note_failure_context
 from redbroker.app.calls.timed_out_calls import TimedOutCalls
+from redbroker.base.background import start_own_task
 from redbroker.base.tracebacks import release_frames
 from redbroker.client.errors import to_ordinary_exception
 
@@ -117,7 +118,7 @@ class Threads:
             return outcome.result()
 
         context = contextvars.copy_context()
-        thread_task = asyncio.create_task(self.run(context.run, call, *args, finish_in_loop))
+        thread_task = start_own_task(self.run(context.run, call, *args, finish_in_loop))
         try:
             await asyncio.wait([thread_task, request], return_when=asyncio.FIRST_COMPLETED)
             if request.done():

@@ -13,6 +13,7 @@ from redbroker.app.calls.handler import LATE_CALLS_MAX
 from redbroker.app.calls.threads import Threads
 from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
+from redbroker.base.background import start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.error_text import LoggedTracebacks, format_error
 from redbroker.base.progress import RERUN_CAUSES, DueStep, RerunCause
@@ -109,7 +110,7 @@ class RestartableRunner:
         tracebacks = LoggedTracebacks()
         while True:
             began_s = now_s()
-            watching = asyncio.create_task(self._clear_failure_when_working())
+            watching = start_own_task(self._clear_failure_when_working())
             try:
                 return await self.run_until_failure()
             except Exception as error:

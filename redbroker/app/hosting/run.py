@@ -12,6 +12,7 @@ from redbroker.app.hosting.disabled_loggers import enable_own_loggers
 from redbroker.app.hosting.django_setup import set_up_django
 from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.probes import with_probes
+from redbroker.base.background import start_own_task
 from redbroker.base.stop_signals import handle_stop_signals
 
 log = logging.getLogger(__name__)
@@ -62,7 +63,7 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
             if not declared.has_work:
                 level = logging.INFO if declared.hooks.process else logging.WARNING  # a hook may do the work itself
                 log.log(level, NOTHING_TO_RUN)
-            idle_queue_watch = asyncio.create_task(_log_idle_queues(host))
+            idle_queue_watch = start_own_task(_log_idle_queues(host))
             if threading.current_thread() is threading.main_thread():
                 gc.collect()
                 # Exempt all existing objects from garbage collection. They are mostly imported code, which lives until

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.health.outage import Outage
@@ -41,7 +41,7 @@ class LateStart:
         self._deadline_s = self._began_s + start_ms / 1000
         self._outage = Outage()
         self.is_released = asyncio.Event()
-        self._preparing = asyncio.create_task(self._prepare(prepare))
+        self._preparing = start_own_task(self._prepare(prepare))
 
     @property
     def reason(self) -> str:

@@ -26,7 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.app.sending.delayed_job import DelayedJob, StoreJob
-from redbroker.base.background import cancel_and_wait, wait_for_event
+from redbroker.base.background import cancel_and_wait, start_own_task, wait_for_event
 from redbroker.base.durations import Duration, StartTime, parse_event_start
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -367,7 +367,7 @@ class ResultBuffer:
             # The results of a lost partition are discarded, so its offset would be committed without them.
             if self._lost_partition_count != lost_before:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost while a commit was waiting.")
-        self._committing = asyncio.create_task(self._store(dict(offsets), done_after_offset))
+        self._committing = start_own_task(self._store(dict(offsets), done_after_offset))
         await self._wait_for_commit(self._committing, timeout_ms)
 
     async def _store(

@@ -20,6 +20,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, cast
 
+from redbroker.base.background import start_own_task
 from redbroker.broker.connections.frames import REQUEST_BYTES_MIN, Frame, FrameReader
 from redbroker.broker.dispatch import Request, read_bare_token, read_request, respond
 from redbroker.broker.logins.login import CLOSE_S, FRAME_BYTES_MAX, Login
@@ -434,7 +435,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             if following is not None:
                 self._begin_on_fast_path(slot, following)
             else:
-                slot.task = self._loop.create_task(self._process(slot, request))
+                slot.task = start_own_task(self._process(slot, request))
 
     def _begin_repeated_produce(self) -> bool:
         """Begin the next waiting frames on the fast path if they repeat an earlier Produce request, and return True.
@@ -494,7 +495,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             if slot.segments is None:
                 assert slot.request is not None
                 slot.has_begun = False
-                slot.task = self._loop.create_task(self._process(slot, slot.request))
+                slot.task = start_own_task(self._process(slot, slot.request))
                 return
         except BaseException:
             slot.closes = True

@@ -17,6 +17,7 @@ import time
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.base.version import VERSION
 from redbroker.broker.metrics.cluster import write_janitor
@@ -85,7 +86,7 @@ class Exporter:
         storage_task = self._problems.begin_storage_read()
         read_task = self._read_task
         if read_task is None:
-            read_task = asyncio.create_task(self._refresh_from_redis())
+            read_task = start_own_task(self._refresh_from_redis())
             self._read_task = read_task
         elif self._is_redis_up:  # a master can have begun to hang since the read has asked it
             with contextlib.suppress(KafkaError):

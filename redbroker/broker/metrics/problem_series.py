@@ -20,6 +20,7 @@ from redbroker.admin.reports.problems.storage import find_storage_problems
 from redbroker.admin.reports.problems.storage_state import StorageState, load_storage_state, update_storage_state
 from redbroker.admin.reports.service_facts import NO_FACTS
 from redbroker.admin.reports.services import build_service_map
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.metrics import Text, format_labels
 
@@ -70,7 +71,7 @@ class ProblemSeries:
     def begin_storage_read(self) -> asyncio.Task[None]:
         """Begin to read the state of the storage, or join the read that runs. Return its task, which never fails."""
         if self._storage_task is None or self._storage_task.done():
-            self._storage_task = asyncio.create_task(self._refresh_storage())
+            self._storage_task = start_own_task(self._refresh_storage())
         return self._storage_task
 
     async def _refresh_storage(self) -> None:

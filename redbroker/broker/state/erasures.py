@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 
 if TYPE_CHECKING:
     from redbroker.admin.erasure.request import Erasure
@@ -52,5 +52,5 @@ class RunningErasures:
             if self._tasks.get(identity) is task:
                 del self._tasks[identity]
 
-        self._tasks[identity] = asyncio.create_task(erasure)
+        self._tasks[identity] = start_own_task(erasure)
         self._tasks[identity].add_done_callback(drop_later)

@@ -17,6 +17,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 
@@ -127,7 +128,7 @@ class LeaderEpochs:
         ]
         if outdated_topics:
             # A separate task, because other requests may wait for it after the first one has ended.
-            task = asyncio.create_task(self._read(outdated_topics))
+            task = start_own_task(self._read(outdated_topics))
             for topic in outdated_topics:
                 self._read_tasks[topic.id] = task
         return {self._read_tasks[topic.id] for topic in topics if topic.id in self._read_tasks}
@@ -148,7 +149,7 @@ class LeaderEpochs:
                 if master_tasks:
                     await asyncio.sleep(0)  # let other tasks run
                 for master_partitions in self._engine.log.group_by_master(chunk):
-                    task = asyncio.create_task(self._read_from_master(master_partitions))
+                    task = start_own_task(self._read_from_master(master_partitions))
                     master_tasks.append(task)
             await asyncio.gather(*master_tasks)
             now_s = monotonic()

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.background import start_own_task
 from redbroker.engine.storage import Address, parse_address
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class Copies:
             if now_s - self._asked_s < MAX_AGE_S:
                 return
             self._asked_s = now_s
-            self._read_task = asyncio.create_task(self._read_connected())
+            self._read_task = start_own_task(self._read_connected())
         remaining_s = self._asked_s + READ_TIMEOUT_S - now_s
         if remaining_s > 0:  # otherwise the read is overdue, and the last known replicas must do
             await asyncio.wait([self._read_task], timeout=remaining_s)

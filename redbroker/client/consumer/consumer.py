@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, Unpack
 
 import anyio
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
@@ -718,7 +718,7 @@ class Consumer:
 
     def _start_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in a task with this name. Its end wakes waiting polls, which then raise its error."""
-        task = asyncio.create_task(work)
+        task = start_own_task(work)
         self._tasks[name] = task
         task.add_done_callback(lambda _: self._wake())
 

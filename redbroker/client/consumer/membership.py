@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep, RerunCause
@@ -205,7 +205,7 @@ class Membership:
         instance_id_deadline_s = asyncio.get_running_loop().time() + 2 * self._session_s
         # Presence lets members take over from a dead process early. A static member's partitions wait for its restart.
         is_static = self._config.group_instance_id is not None
-        presence_task = None if is_static else asyncio.create_task(self._presence.run())
+        presence_task = None if is_static else start_own_task(self._presence.run())
         try:
             while self.fatal is None:
                 version = self._engine.groups.version(self.group)
@@ -333,7 +333,7 @@ class Membership:
     def _start_reconciling(self) -> None:
         """Start the task that changes `owned` to `target`, unless it runs already or the membership has ended."""
         if not self._ended and (self._reconciling is None or self._reconciling.done()):
-            self._reconciling = asyncio.create_task(self._reconcile())
+            self._reconciling = start_own_task(self._reconcile())
 
     async def _load_assigned_topics(self, assigned: Partitions) -> None:
         """Reload the topics if an assigned one is unknown. With kafka://, raise a retriable error if it still is.

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after, sleep_to_tick
@@ -106,7 +106,7 @@ class MemberPresence:
         async def wait() -> None:
             await self._wakeup.wait(sleep_to_tick(delay_s))
 
-        holding = asyncio.create_task(link.hold(self._group, self._member_id, self._note_connection))
+        holding = start_own_task(link.hold(self._group, self._member_id, self._note_connection))
         try:
             await self._has_joined.wait()
             await repeat_after(f"The check of the members of group {self._group!r}", check, wait)

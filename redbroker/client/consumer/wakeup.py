@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
+from redbroker.base.background import start_own_task
+
 
 class Wakeup:
     """Waits for a coroutine, or until `wake` is called. A `wake` before the wait ends the next wait immediately."""
@@ -24,7 +26,7 @@ class Wakeup:
             self._woken = False
             awaited.close()  # avoids the warning that the coroutine was never awaited
             return
-        self._waiting = asyncio.ensure_future(awaited)
+        self._waiting = start_own_task(awaited)
         try:
             await asyncio.wait({self._waiting})
             if not self._waiting.cancelled():

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import await_shielded
+from redbroker.base.background import await_shielded, start_own_task
 from redbroker.base.durations import Duration, parse_event_start
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
@@ -159,7 +159,7 @@ class WorkSource:
             return
         if work.open:
             work.open = False
-            self._committing = asyncio.create_task(self._store(work, transactions))
+            self._committing = start_own_task(self._store(work, transactions))
         committing = self._committing
         if committing is not None:
             try:

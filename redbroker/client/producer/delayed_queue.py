@@ -12,6 +12,7 @@ The queue waits, retries, expires and flushes as that of ordinary records does. 
 import secrets
 from typing import TYPE_CHECKING, cast
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.errors import Aborted, ProducerRecord
 from redbroker.client.producer.batch import NO_SEQUENCE, Batch
@@ -97,7 +98,7 @@ class DelayedQueue(PartitionQueue):
 
     def _append(self, batch: Batch, done: AppendCallback) -> None:
         assert isinstance(batch, EventBatch)
-        pass_result(self._loop.create_task(self._try_store(batch)), done)
+        pass_result(start_own_task(self._try_store(batch)), done)
 
     def _encode(self, batch: Batch) -> None:
         """Number the events of a batch, unless an earlier attempt has. They are encoded for each call."""

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import TaskSet, await_shielded
+from redbroker.base.background import TaskSet, await_shielded, start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer.batch import SEQUENCE_MASK, Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
@@ -152,7 +152,7 @@ class TransactionalQueue(PartitionQueue):
 
     def _append(self, batch: Batch, done: AppendCallback) -> None:
         entry = Append.of(self.topic, self.partition, batch.encoded)
-        pass_result(self._loop.create_task(self._state.append(entry)), done)
+        pass_result(start_own_task(self._state.append(entry)), done)
 
     def _note_stored(self, batch_number: int, record_count: int, appended: Appended) -> None:
         """Remember where the log has a batch, so that this process notices if a failover loses it or its commit.

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import h11
 from starlette.responses import PlainTextResponse
 
+from redbroker.base.background import start_own_task
 from redbroker.broker.http.login import get_client_host
 from redbroker.broker.session import Session
 from redbroker.console.access import (
@@ -88,7 +89,7 @@ class Proxy:
                     await too_large(scope, receive, send)
                     return
                 # If the client disconnects, close the connection to the console, which ends the loop below.
-                disconnect_watcher = asyncio.create_task(wait_for_disconnect(receive))
+                disconnect_watcher = start_own_task(wait_for_disconnect(receive))
                 disconnect_watcher.add_done_callback(lambda _: writer.close())
                 try:
                     has_more = True

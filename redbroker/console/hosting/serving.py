@@ -12,6 +12,7 @@ from starlette.responses import PlainTextResponse
 
 from redbroker.app.wiring.admin_extensions import preload_admin_features
 from redbroker.app.wiring.connection import Connection
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.broker.audit import Audit
 from redbroker.broker.http.server import Uvicorn
@@ -90,7 +91,7 @@ async def serve(
         return
     waiting_application = WaitingApplication()
     logged_error = ""
-    server_task = asyncio.create_task(_serve_until_idle(listener, waiting_application, idle_s))
+    server_task = start_own_task(_serve_until_idle(listener, waiting_application, idle_s))
     try:
         while not server_task.done():
             try:

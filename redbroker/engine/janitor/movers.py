@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.periodic import keep_running
@@ -96,7 +96,7 @@ class Movers:
         topics_by_key = {(topic.id, index): topic for topic, index in partitions}
         for key in topics_by_key.keys() - self._tasks.keys():
             _, index = key
-            self._tasks[key] = asyncio.create_task(self._run(topics_by_key[key], index))
+            self._tasks[key] = start_own_task(self._run(topics_by_key[key], index))
         ended_keys = self._tasks.keys() - topics_by_key.keys()
         await cancel_and_wait(*(self._tasks.pop(key) for key in ended_keys))
 

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import TransactionKeys
 from redbroker.engine.log.partition import NO_WATERMARK, Partition
@@ -655,7 +655,7 @@ class Appends:
         if opening is None:
             opening = Opening()
             self._opening[partition] = opening
-            opening.task = asyncio.get_running_loop().create_task(self._create_log(partition, opening))
+            opening.task = start_own_task(self._create_log(partition, opening))
         opening.rejected.append(call)
 
     async def _create_log(self, partition: Partition, opening: Opening) -> None:

@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import split_into_chunks
@@ -799,7 +800,7 @@ class Log:
 
 async def _wait_for_any(waiting: Coroutine[Any, Any, bool], futures: Iterable[asyncio.Future[None]]) -> bool:
     """Wait until `waiting` or one of the futures ends. Return the result of `waiting` if it has ended, else True."""
-    task = asyncio.create_task(waiting)
+    task = start_own_task(waiting)
     try:
         awaited: list[asyncio.Future[Any]] = [task, *futures]
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
@@ -830,7 +831,7 @@ async def gather_results(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list
     tasks: list[asyncio.Task[Any]] = []
     try:
         for coroutine in coroutines:
-            tasks.append(asyncio.create_task(coroutine))
+            tasks.append(start_own_task(coroutine))
             if len(tasks) % BEGIN_AT_ONCE == 0:
                 await asyncio.sleep(0)
         results = await asyncio.gather(*tasks, return_exceptions=True)

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Protocol
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
@@ -145,7 +145,7 @@ class LossWatch:
             return
         self._unchecked[partition, sighting] = None
         if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task = start_own_task(self._run())
 
     async def _run(self) -> None:
         """Check and store until nothing is left. After `ATTEMPTS` failures, the rest waits for the next run."""

@@ -28,7 +28,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
@@ -245,7 +245,7 @@ class Watermark:
         if not stored:
             self._moved.add(partition)
             if self._store_task is None and not self._closed:
-                self._store_task = asyncio.get_running_loop().create_task(self._store_all())
+                self._store_task = start_own_task(self._store_all())
 
     def _hold_back_notification(self, channel: bytes, end_offset: int, written: int) -> bool:
         """Return whether the notification of an append must be held back, because the partition has replicas.
@@ -448,7 +448,7 @@ class Watermark:
         self._scheduled.setdefault(address, []).append(partition)
         task = self._round_tasks.get(address)
         if task is None or task.done():
-            self._round_tasks[address] = asyncio.get_running_loop().create_task(self._run_rounds(address))
+            self._round_tasks[address] = start_own_task(self._run_rounds(address))
 
     async def _run_rounds(self, address: Address) -> None:
         """Confirm the scheduled partitions of one Redis node, in rounds, until none is left.

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import ErrorCode
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.secret import SecretBytes
@@ -59,7 +60,7 @@ class Credentials:
         loop = asyncio.get_running_loop()
         if loop.time() >= self._next_request_s:
             if self._request_task is None or self._request_task.done():
-                self._request_task = loop.create_task(self._request_login())
+                self._request_task = start_own_task(self._request_login())
             await asyncio.wait([self._request_task], timeout=SLOW_S if self._login else FIRST_S)
         if self._login is None:
             raise StorageError(ErrorCode.BROKER_NOT_AVAILABLE, f"The credential_provider {self._problem}.")

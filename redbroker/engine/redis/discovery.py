@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.redis.connection import IDENTITY_COMMANDS, read_master_ids
 from redbroker.engine.redis.connection_errors import classify_connection_errors
@@ -66,9 +66,7 @@ async def select_newest(
     After the first success, the other requests have a short time to end too, unless `has_enough()` is true. Raises
     `StorageError` if none succeeds, or if two different masters reply that are not a cluster.
     """
-    address_by_task = {
-        asyncio.ensure_future(request): address for address, request in zip(addresses, requests, strict=True)
-    }
+    address_by_task = {start_own_task(request): address for address, request in zip(addresses, requests, strict=True)}
     pending: set[asyncio.Task[Topology]] = set(address_by_task)
     topologies: list[Topology] = []
     failures: list[tuple[Address, Exception]] = []

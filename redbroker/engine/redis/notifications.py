@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import Iterable
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.engine.notifications import Channel, Notifications
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
@@ -147,7 +147,7 @@ class RedisNotifications(Notifications):
         """Start the task that subscribes the channels without a subscription, unless it runs or there are none."""
         is_running = self._subscribe_task is not None and not self._subscribe_task.done()
         if self._unsubscribed and not self._closed and not is_running:
-            self._subscribe_task = self._loop.create_task(self._subscribe_all())
+            self._subscribe_task = start_own_task(self._subscribe_all())
 
     async def _subscribe_all(self) -> None:
         """Subscribe all channels at their masters, with backoff while that fails."""

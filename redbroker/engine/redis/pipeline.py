@@ -27,7 +27,7 @@ from typing import Protocol
 
 import hiredis
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command, ControlCommand, FailFastCommand
@@ -146,7 +146,7 @@ class Pipeline(Owner):
     def connect(self) -> asyncio.Task[None]:
         """Start to connect, if that has not begun. The task ends when the pipeline is connected or retired."""
         if self._connect_task is None or self._connect_task.done():
-            self._connect_task = self._loop.create_task(self._connect())
+            self._connect_task = start_own_task(self._connect())
         return self._connect_task
 
     async def _connect(self) -> None:

@@ -19,6 +19,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.discovery import CLIENT_TIMEOUT_S
 from redbroker.engine.redis.queries import read_info
@@ -152,7 +153,7 @@ class ReplicasInSync:
         """Mark these in-sync replicas as missing, and start a background check for each that has none running."""
         self._missing |= missing
         for names in missing - self.check_tasks.keys():
-            self.check_tasks[names] = self._loop.create_task(self._remove_if_still_missing(names))
+            self.check_tasks[names] = start_own_task(self._remove_if_still_missing(names))
 
     async def _remove_if_still_missing(self, names: Names) -> None:
         """Poll an in-sync replica that is missing, until it acknowledges again or its grace period ends.

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.engine.idleness import Idleness
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedCommand
@@ -83,7 +83,7 @@ class RedisStorage:
         self.topology_check = TopologyCheck(self, self.masters, target.access, settings)
         self._login_renewal: asyncio.Task[None] | None = None
         if target.access.can_change:
-            self._login_renewal = self._loop.create_task(renew_logins(target.access, self.masters.list_connections))
+            self._login_renewal = start_own_task(renew_logins(target.access, self.masters.list_connections))
 
     @classmethod
     async def open(cls, settings: Settings, extensions: StorageExtensions) -> RedisStorage:

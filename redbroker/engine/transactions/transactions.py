@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.base.background import TaskSet, cancel_and_wait
+from redbroker.base.background import TaskSet, cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
@@ -636,7 +636,7 @@ class Transactions:
             cached.changed_by_others = False
             self._background_tasks.start(self._store_complete(cached))
         elif self._flush_task is None:
-            self._flush_task = self._loop.create_task(self._flush_completed())
+            self._flush_task = start_own_task(self._flush_completed())
 
     async def _flush_completed(self) -> None:
         """Store the state `Complete` of the transactions that have it only in the cache, until none is left.

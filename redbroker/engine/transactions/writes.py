@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import await_shielded
+from redbroker.base.background import await_shielded, ensure_own_future
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.rules.producer_epoch import ProducerEpoch
@@ -154,7 +154,7 @@ class TransactionalWrites:
         key = (append.topic.hex, append.partition, append.transaction)
         renewal = self._renewals.get(key)
         if renewal is None:
-            renewal = asyncio.ensure_future(self._renew(name, append, error, add))
+            renewal = ensure_own_future(self._renew(name, append, error, add))
             self._renewals[key] = renewal
             renewal.add_done_callback(lambda _: self._renewals.pop(key))
         transaction = await await_shielded(renewal)

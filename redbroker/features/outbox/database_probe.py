@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from redbroker.app.calls.database_errors import DatabaseError
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.features.outbox.database import Database, Statements
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class DatabaseProbe:
     async def can_serve(self) -> bool:
         """Return whether all databases accept writes. Concurrent calls share one probe."""
         if self._probing is None or self._probing.done():
-            self._probing = asyncio.create_task(self._probe_all())
+            self._probing = start_own_task(self._probe_all())
         return await await_shielded(self._probing)
 
     async def close(self) -> None:

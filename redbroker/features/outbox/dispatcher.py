@@ -10,7 +10,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.progress import DueStep
 from redbroker.features.outbox.database import Statements, describe_error
 from redbroker.features.outbox.events import send_event
@@ -94,7 +94,7 @@ class Dispatcher:
             new_keys[key_hash].rows.append(row)
         for key in new_keys.values():
             # With an empty context: a span around the start of the app must not replace the traces of the events.
-            key.task = asyncio.create_task(self._send_in_order(key), context=contextvars.Context())
+            key.task = start_own_task(self._send_in_order(key), context=contextvars.Context())
         self._busy_keys.update(new_keys)
         await _wait_for(new_keys.values(), wait_s)
         for key in new_keys.values():

@@ -17,7 +17,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.engine.keys import copies_key
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.queries import ask_allowing_errors
@@ -162,7 +162,7 @@ class ObservedCluster:
         state = await newest_state(voter_settings)
         elections = select_elections(target, state.all_copies, redis_cluster=state.redis_cluster)
         cluster = cls(voter_settings, target.access, elections, state)
-        tasks = [asyncio.create_task(observer.run()) for observer in cluster._observers.values()]
+        tasks = [start_own_task(observer.run()) for observer in cluster._observers.values()]
         try:
             yield cluster
         finally:

@@ -13,7 +13,7 @@ import random
 import time
 from collections.abc import Mapping
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.engine.redis.target import Access
 from redbroker.features.quorum.rules.leader import is_majority
 from redbroker.features.quorum.rules.state import QuorumState
@@ -111,7 +111,7 @@ class Keeper:
         """
         shard_count = len(won_term.state.shards)
         keepers = [ShardKeeper(won_term, index, self._access, self._copy_timeout_s) for index in range(shard_count)]
-        tasks = [asyncio.create_task(keeper.run()) for keeper in keepers]
+        tasks = [start_own_task(keeper.run()) for keeper in keepers]
         last_reply_s = time.monotonic()
         try:
             while await won_term.renew() and won_term.highest_promised_term == won_term.term:

@@ -11,7 +11,6 @@ that one can watch how the others continue.
     DIR/copy-1.log             its output
 """
 
-import asyncio
 import contextlib
 import json
 import logging
@@ -24,7 +23,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.children import build_module_command
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, format_install_advice
@@ -231,7 +230,7 @@ class LocalCluster:
             for process in processes:
                 process.start()
             await self._wait_ready(settings)
-            restarting = asyncio.create_task(self._restart_killed())
+            restarting = start_own_task(self._restart_killed())
             try:
                 yield
             finally:

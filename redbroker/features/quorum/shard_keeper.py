@@ -12,6 +12,7 @@ import logging
 import time
 from dataclasses import replace
 
+from redbroker.base.background import start_own_task
 from redbroker.base.periodic import keep_running
 from redbroker.engine.redis.connection import CommandRejected
 from redbroker.engine.redis.target import Access
@@ -174,7 +175,7 @@ class ShardKeeper:
                 get_copies=get_copies,
             )
             self._observers[copy] = observer
-            self._observer_tasks[copy] = asyncio.create_task(observer.run())
+            self._observer_tasks[copy] = start_own_task(observer.run())
 
     def _list_servers_to_watch(self) -> set[str]:
         """Return the copies and, while Redis selects the master, its other replicas: they may be new copies."""

@@ -11,6 +11,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from redbroker.base.background import start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.ports import open_port
 from redbroker.engine.redis.connection_errors import VOTER_WRONG_PASSWORD
@@ -111,7 +112,7 @@ class VoterPort:
                 longest_idle = next(iter(self._connections))
                 del self._connections[longest_idle]
                 longest_idle.cancel()
-            task = asyncio.create_task(self._serve(client))
+            task = start_own_task(self._serve(client))
             self._connections[task] = None
             task.add_done_callback(lambda ended: self._connections.pop(ended, None))
             if self._access.tls:

@@ -22,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from redbroker.base.background import await_shielded
+from redbroker.base.background import await_shielded, ensure_own_future
 from redbroker.features.quorum.rules.state import QuorumState
 from redbroker.features.quorum.rules.voter import Entry, Rejected, Voter, compute_state_digest
 from redbroker.features.quorum.voter_file import Member, VoterFile
@@ -140,7 +140,7 @@ class VoterServer:
         except TimeoutError:
             change.close()
             raise CommandError("BUSY the disk of this voter is slow") from None
-        running = asyncio.ensure_future(change)
+        running = ensure_own_future(change)
         running.add_done_callback(lambda _: self._change_lock.release())
         return await await_shielded(running)
 

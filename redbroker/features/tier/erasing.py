@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.erasure.selection import ErasedBatch, Selection, erase_from_batch, split_off_filler
@@ -293,7 +293,7 @@ class PartitionFolder:
         """Wait for the lease of the partition, and renew it until the block ends: an upload can take longer."""
         lease_id = secrets.token_hex(16)
         lease = await self._take_lease(lease_id)
-        renewal = asyncio.create_task(self._renew_lease(lease))
+        renewal = start_own_task(self._renew_lease(lease))
         try:
             yield lease
         finally:

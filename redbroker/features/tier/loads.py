@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Coroutine, Hashable
 from typing import Any
 
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.base.errors import KafkaError
 
 RESULT_KEPT_S = 0.2
@@ -41,7 +41,7 @@ class Loads[K: Hashable, V]:
 
     def start(self, key: K, work: Coroutine[Any, Any, V]) -> None:
         """Run `work` in a task under this key. The caller must check first that the key has no task."""
-        task = asyncio.create_task(work)
+        task = start_own_task(work)
         self._tasks[key] = task
         self.running += 1
         task.add_done_callback(lambda task: self._handle_end(key, task))

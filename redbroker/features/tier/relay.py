@@ -20,7 +20,7 @@ import secrets
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.partitions import AbortedRange, TierRecords
@@ -277,7 +277,7 @@ class Relay:
             )
         except ValueError, KafkaError:  # also for an empty message, which only means that some may have been missed
             return
-        task = asyncio.create_task(responding)
+        task = start_own_task(responding)
         self._response_tasks[token] = task
         task.add_done_callback(lambda _: self._response_tasks.pop(token, None))
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import PartitionKeys
@@ -238,7 +238,7 @@ class Restoring:
         """
         task = self._running.get(partition)
         if task is None:
-            task = asyncio.create_task(self._restore_in_turn(partition))
+            task = start_own_task(self._restore_in_turn(partition))
             self._running[partition] = task
             task.add_done_callback(lambda task: self._forget_task(partition, task))
         return await await_shielded(task)

@@ -1,12 +1,15 @@
 """The user's traces and breadcrumbs have the user's work only. The real instrumentations and sentry-sdk judge."""
 
+import asyncio
 import json
 import subprocess
 import sys
+from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
+from redbroker import RedBroker
 from tests.features.outbox.conftest import postgres as postgres
 from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import METADATA
@@ -103,3 +106,36 @@ asyncio.run(main())
     done = subprocess.run([sys.executable, "-c", program, valkey.url], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     assert "never awaited" not in done.stderr
+
+
+@pytest.mark.virtual_time
+async def test_the_task_factory_of_the_program_sees_only_its_own_tasks(valkey: Server) -> None:
+    seen = []
+    handled = asyncio.Event()
+
+    def note_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+        seen.append(work.__name__)
+        return asyncio.Task(work, loop=loop, **options)
+
+    async def own_work() -> None:
+        handled.set()
+
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", value=int)
+
+    @orders.subscribe(group="billing")
+    async def bill(order: int) -> None:
+        await asyncio.create_task(own_work())
+
+    loop = asyncio.get_running_loop()
+    async with app:
+        await orders.send(1)
+        await handled.wait()
+        handled.clear()
+        loop.set_task_factory(note_task)
+        try:
+            await orders.send(2)
+            await handled.wait()
+        finally:
+            loop.set_task_factory(None)
+    assert seen == ["own_work"]

@@ -24,7 +24,7 @@ from redbroker.app.handlers.call.handler_functions import decode_with_type
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.sending.sender import RunningInstance, Sender
 from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.base.error_text import format_error
 from redbroker.base.progress import DueStep
 from redbroker.base.troubles import SKIPPED_S, Owner, TroubleKey
@@ -115,7 +115,7 @@ class BroadcastRunner(Runner):
         async for record in self._consumer:
             self._record = record
             # A task of its own outlasts a stop of this one, and keeps a handler's context variables from later records.
-            self._handling = asyncio.create_task(self._handle(record))
+            self._handling = start_own_task(self._handle(record))
             await await_shielded(self._handling)
 
     async def _drain(self) -> None:

@@ -27,7 +27,7 @@ from redbroker.app.handlers.order.item import Item, Key
 from redbroker.app.handlers.order.key_guard import RunningHandler
 from redbroker.app.handlers.order.partition_work import Failure, Limits, NotDone, PartitionWork
 from redbroker.app.handlers.order.waits import FindFunction, Streak, Wait
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
 from redbroker.client.types import ConsumerRecord
@@ -501,19 +501,11 @@ class Executor:
                 self._set_timer(work)
                 continue
             items = work.begin_call(first)
-            loop = asyncio.get_running_loop()
-            handle = self._handle if loop.get_task_factory() is None else self._handle_when_stored
-            task = loop.create_task(handle([item.record for item in items]))
+            task = start_own_task(self._handle([item.record for item in items]))
             self._running[task] = _Call(work, items, self._clock.now_s(), self._now_s())
             task.add_done_callback(self._on_task_ended)
             if self._limits.parallel > 1 and work.may_start():  # it gets another turn, after the other partitions
                 self._scheduled[work] = None
-
-    async def _handle_when_stored(self, records: list[ConsumerRecord]) -> None:
-        """Call `handle` once the current task is in `_running`. An eager task factory runs it before that."""
-        if asyncio.current_task() not in self._running:
-            await asyncio.sleep(0)
-        await self._handle(records)
 
     def _on_task_ended(self, task: asyncio.Task[None]) -> None:
         """Note which records of a call are done, and start more calls. An unexpected exception stops the executor.
@@ -553,12 +545,10 @@ class Executor:
         if timer is not None:
             self._timers.pop(work).task.cancel()
         if due_ms is not None and self.failure is None:
-            self._timers[work] = _Timer(due_ms, asyncio.create_task(self._reschedule_when_due(work)))
+            self._timers[work] = _Timer(due_ms, start_own_task(self._reschedule_when_due(work)))
 
     async def _reschedule_when_due(self, work: PartitionWork) -> None:
         """Sleep until the timer of a partition is due, then end the waits that are over, and start calls."""
-        if work not in self._timers:  # an eager task factory runs this before the timer is stored
-            await asyncio.sleep(0)
         timer = self._timers[work]
         timer.has_started = True  # for `is_idle`: a test may advance its clock only when this task sleeps
         while (left_ms := timer.due_ms - work.now_ms()) > 0:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.renaming.succession import NOT_RESERVED, Succession, release_group, take_over_group
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.remote.brokers import raise_if_error
 
@@ -52,7 +52,7 @@ class Reservation:
             return False
         if not self.is_held:  # no task renews the reservation yet, or that task has ended
             await self._stop_renewal()
-            self._renewal = asyncio.create_task(self._renew_regularly())
+            self._renewal = start_own_task(self._renew_regularly())
         return True
 
     async def renew(self) -> int:

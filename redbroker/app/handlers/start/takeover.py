@@ -24,7 +24,7 @@ from redbroker.admin.renaming.retry_plan import plan_moves, require_access
 from redbroker.admin.renaming.succession import Succession
 from redbroker.app.handlers.start.reservation import RELEASE_S, Reservation
 from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.units import format_count
 from redbroker.client.producer.producer import Producer
@@ -126,7 +126,7 @@ class Takeover:
 
     async def _attempt_shielded(self) -> str | None:
         """Run `attempt`. If the caller is cancelled, let it go on for a while, so that no retry is left half moved."""
-        attempt = asyncio.create_task(self.attempt(always_logs=False))
+        attempt = start_own_task(self.attempt(always_logs=False))
         try:
             return await await_shielded(attempt)
         except asyncio.CancelledError:

@@ -20,7 +20,7 @@ from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes.server import Response
 from redbroker.app.hosting.probes.state import Watch
-from redbroker.base.background import await_shielded
+from redbroker.base.background import await_shielded, start_own_task
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 PUBLIC_KEYS = ("progressing", "waiting", "sending", "subscriptions", "queues", "streams")
@@ -51,7 +51,7 @@ class Routes(Collector):
             return Response(readiness_status, json.dumps({"state": state.name, **parts}).encode(), "application/json")
         if path == "/metrics":
             # Scrapes share one task, so that many of them cost the app no more than one.
-            self._scrape = self._scrape or asyncio.create_task(self._render_metrics())
+            self._scrape = self._scrape or start_own_task(self._render_metrics())
             return Response(200, await await_shielded(self._scrape), PROMETHEUS_TEXT)
         return Response(404, b"This port has /livez, /readyz, /healthz and /metrics.\n")
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import h11
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.periodic import repeat
 from redbroker.base.ports import listen_on_host
@@ -75,7 +75,7 @@ class HttpThread:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
-        accepting = asyncio.create_task(repeat("Accepting an HTTP connection", self._accept, PAUSE_S, first_s=0))
+        accepting = start_own_task(repeat("Accepting an HTTP connection", self._accept, PAUSE_S, first_s=0))
         await self._stopping.wait()
         await cancel_and_wait(accepting, *self._connections)
 
@@ -89,7 +89,7 @@ class HttpThread:
         if len(self._connections) >= CONNECTIONS_MAX:
             oldest_task = next(iter(self._connections))
             await cancel_and_wait(oldest_task)
-        task = asyncio.create_task(self._handle(client))
+        task = start_own_task(self._handle(client))
         self._connections[task] = client
         task.add_done_callback(lambda ended: self._connections.pop(ended).close())
 

@@ -8,6 +8,7 @@ import time
 from typing import Any, NamedTuple
 
 from redbroker.app.hosting.host import Host
+from redbroker.base.background import ensure_own_future
 
 SAMPLE_S = 1.0
 STARTING_SAMPLE_S = 0.05
@@ -96,7 +97,7 @@ class Watch:
     def _ping_redis(self) -> None:
         """Begin to check whether Redis is reachable, unless the last check still waits."""
         if self._pending_ping is None or self._pending_ping.done():
-            self._pending_ping = asyncio.ensure_future(self._app.connection.engine.is_reachable())
+            self._pending_ping = ensure_own_future(self._app.connection.engine.is_reachable())
             self._pending_ping.add_done_callback(self._on_ping_done)
 
     def _on_ping_done(self, ping: asyncio.Future[bool]) -> None:

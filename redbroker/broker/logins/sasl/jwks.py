@@ -20,6 +20,7 @@ from urllib.error import HTTPError, URLError
 
 from jwt import PyJWK, PyJWTError
 
+from redbroker.base.background import start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.settings.pem import create_client_context
 
@@ -102,7 +103,7 @@ class KeySet:
         """Reload the keys, or join a reload that is running. Wait for it at most `TIMEOUT_S`."""
         if self._loading is None:
             self._refresh_at_s = self._clock() + EARLY_REFRESH_S  # for a retry; a success sets a later time
-            self._loading = asyncio.create_task(self._replace_keys())
+            self._loading = start_own_task(self._replace_keys())
         await asyncio.wait([self._loading], timeout=TIMEOUT_S)
 
     async def _replace_keys(self) -> None:

@@ -6,6 +6,7 @@ Until then, the scripts of the partition reject requests with UNSETTLED.
 import asyncio
 import contextlib
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import Storage
@@ -25,7 +26,7 @@ class EpochConfirmer:
         """Start to confirm the epoch of the partition that the error `UNSETTLED <replicas> <key>` names."""
         _, replicas, key, *_ = error_message.encode().split()
         if key not in self.tasks:
-            task = asyncio.create_task(self._confirm(key, int(replicas)))
+            task = start_own_task(self._confirm(key, int(replicas)))
             self.tasks[key] = task
             task.add_done_callback(lambda _: self.tasks.pop(key, None))
 

@@ -5,6 +5,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.engine.idleness import Idleness
 from redbroker.engine.redis.connection import Connection
@@ -121,7 +122,7 @@ class Masters:
         """
         self._idleness.wake_soon()
         if self.refresh_task is None and self._may_refresh:
-            self.refresh_task = self._loop.create_task(self._refresh_and_pause())
+            self.refresh_task = start_own_task(self._refresh_and_pause())
 
     async def _refresh_and_pause(self) -> None:
         """Refresh, and then wait, which keeps the next refresh from starting."""

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.background import start_own_task
 from redbroker.features.jobs.app.locked_partition import LockedJob
 from redbroker.features.jobs.app.result_waits import IN_LENT_SLOT
 from redbroker.features.jobs.app.start_rule import HOLD_S_MAX, Facts, GiveBack, Keep, Slot, decide
@@ -271,7 +272,7 @@ class Dispatcher:
     def _start(self, job: LockedJob, context: contextvars.Context) -> None:
         self.jobs.running.add(job)
         job.since_s = self._loop.time()
-        job.task = self._loop.create_task(self._run_job(job, self), context=context)
+        job.task = start_own_task(self._run_job(job, self), context=context)
 
     def _keep_held(self, facts_by_job: Mapping[LockedJob, Facts]) -> None:
         """Remove the jobs that the rule does not hold from the waiting ones."""

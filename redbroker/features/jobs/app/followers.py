@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.features.jobs.app.result_waits import ON_RESULT_WAIT, OnResultWait, WaitEvent
 from redbroker.features.jobs.rules.records import read_unique_key
@@ -84,7 +85,7 @@ def _build_listener(queue: str, job: LockedJob, release: Release, *, counts_poll
 def _start_release(job: LockedJob, release: Callable[[], Awaitable[None]]) -> None:
     """Release the awaited job in a task that ends with that of `job` at the latest."""
     if job.task is not None:
-        release_task = asyncio.create_task(_release(release))
+        release_task = start_own_task(_release(release))
         job.task.add_done_callback(lambda _: release_task.cancel())
 
 

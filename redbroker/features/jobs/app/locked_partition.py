@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
@@ -238,7 +238,7 @@ class LockedPartition:
             self._oldest_renewal_s = job.renewed_s
         self._unacknowledged[offset] = ACCEPTED if ending == "accept" else Outcome(ending, delay_ms)
         if self._send_task is None:
-            self._send_task = asyncio.get_running_loop().create_task(self._send_acknowledgements())
+            self._send_task = start_own_task(self._send_acknowledgements())
 
     def has_recent_outcome(self, first_offset: int) -> bool:
         """Return whether Redis may get, or has got since `begin_read`, an acknowledgement from this offset on."""

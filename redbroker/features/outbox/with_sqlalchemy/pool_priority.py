@@ -19,6 +19,7 @@ from sqlalchemy import Engine, QueuePool, util
 from sqlalchemy.pool import ConnectionPoolEntry as Entry
 from sqlalchemy.util.queue import Empty
 
+from redbroker.base.background import start_own_task
 from redbroker.features.outbox.connector import Claim
 from redbroker.features.outbox.with_sqlalchemy import internals
 
@@ -150,7 +151,7 @@ class PoolPriority:
 
     def _begin_turn(self, entry: Entry, turn_s: float) -> None:
         if self._is_async:
-            self._turns[entry] = asyncio.create_task(self._end_turn_later(entry, turn_s))
+            self._turns[entry] = start_own_task(self._end_turn_later(entry, turn_s))
             return
         # Not in the event loop: synchronous code may block that while it waits for this very connection.
         timer = threading.Timer(turn_s, self._end_turn, [entry])

@@ -9,7 +9,7 @@ import random
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.redis.connection import ReplyError, connected
 from redbroker.engine.redis.discovery import OTHER_REPLIES_S, SINGLE_SLOT, select_newest
@@ -155,7 +155,7 @@ async def discover_by_voters(
     started_tasks: dict[Address, asyncio.Task[Topology]] = {}
     try:
         if first_voter:
-            started_tasks[first_voter] = asyncio.create_task(ask_voter(first_voter))
+            started_tasks[first_voter] = start_own_task(ask_voter(first_voter))
             await asyncio.wait(started_tasks.values(), timeout=OTHER_REPLIES_S)
             if has_current_reply:
                 return started_tasks[first_voter].result()

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.base.background import start_own_task
 from redbroker.base.value_limits import check_json
 from redbroker.wire.schema_ids import ID_MAGIC, DataWithHeaderId, prepend_header_id, read_id_prefix
 
@@ -113,7 +114,7 @@ class SchemaValues:
         while self._now_s() - self._failed_at_s > BACKOFF_S:
             loads_own_schemas = False
             if self._loading is None or self._loading.done():
-                self._loading = asyncio.create_task(self._load_schemas(self._readers, missing_ids))
+                self._loading = start_own_task(self._load_schemas(self._readers, missing_ids))
                 loads_own_schemas = True
             timeout_s = None if deadline_s is None else deadline_s - time.monotonic()
             await asyncio.wait([self._loading], timeout=timeout_s)

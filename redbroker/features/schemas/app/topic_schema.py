@@ -17,6 +17,7 @@ from typing import Any
 from redbroker.app.sending.handler_call import CURRENT_CALL, pause_time_limit
 from redbroker.app.values.missing_tags import build_tag_check
 from redbroker.app.values.schema_waits import waiting_for_registry
+from redbroker.base.background import start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode
 from redbroker.base.troubles import Line, Owner, TroubleKey, Troubles
@@ -167,7 +168,7 @@ class TopicSchema:
         is_registering = version._registration is not None and not version._registration.done()
         if version._id_prefix is None and not is_registering:
             # Register in a task of its own, which continues if the wait below times out.
-            version._registration = asyncio.create_task(version.register(LOG_S))
+            version._registration = start_own_task(version.register(LOG_S))
             version._registration.add_done_callback(_ignore_exception)
             await asyncio.sleep(0)  # lets that task take the lock first
         await version.register(within_s)

@@ -295,31 +295,6 @@ async def test_retries_that_an_earlier_deployment_has_stored_are_handled(valkey:
     assert bank.calls == [("bad", 2), ("bad", 3)]
 
 
-async def test_a_backoff_may_begin_before_its_task_is_returned() -> None:
-    """asyncio's `eager_task_factory` runs the first step of a task at once."""
-    early_starts = []
-
-    def start_backoffs_eagerly(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        if getattr(coroutine, "__name__", "") == "_reschedule_when_due":
-            early_starts.append(coroutine)
-            options["eager_start"] = True
-        return asyncio.Task(coroutine, loop=loop, **options)
-
-    bank = Bank()
-    loop = asyncio.get_running_loop()
-    earlier_factory = loop.get_task_factory()
-    async with bank.app.test() as t:
-        loop.set_task_factory(start_backoffs_eagerly)
-        try:
-            await t.send("orders", "bad", key="ann")
-            await t.advance(10)
-        finally:
-            loop.set_task_factory(earlier_factory)
-        assert t.failures
-    assert len(early_starts) == 1
-    assert bank.calls == [("bad", 1), ("bad", 2)]
-
-
 async def test_a_key_that_waits_for_its_fix_is_reported_as_an_error_once(caplog: pytest.LogCaptureFixture) -> None:
     history = History("redis://localhost:1", {"ann"})
     async with history.app.test() as t:

@@ -14,7 +14,7 @@ from redbroker.app.calls.database_errors import DatabaseError
 from redbroker.app.calls.log_fields import log_fields
 from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.app.sending.time_limit import TimeLimit
-from redbroker.base.background import cancel_and_wait
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.client.tracing import load_opentelemetry, make_trace_headers
 from redbroker.features.jobs.app.processes.failures import Failure, rebuild
 from redbroker.features.jobs.app.processes.forking import describe_exit
@@ -69,7 +69,7 @@ class Child:
         self._response: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._on_progress: Callable[[Any], None] | None = None
         self._kill_requested = asyncio.Event()
-        self.lifetime = asyncio.create_task(self._run_lifetime())
+        self.lifetime = start_own_task(self._run_lifetime())
         """This task ends after the process and its programs. It returns the error for a call that had not ended."""
 
     @property
@@ -237,8 +237,8 @@ class Child:
                 errno = -pid
                 raise OSError(errno, os.strerror(errno))
         self.pid = pid
-        read_task = asyncio.create_task(self._read_messages(calls_reader))
-        kill_task = asyncio.create_task(self._forward_kill_request(status_writer))
+        read_task = start_own_task(self._read_messages(calls_reader))
+        kill_task = start_own_task(self._forward_kill_request(status_writer))
         stack.push_async_callback(cancel_and_wait, read_task, kill_task)
         exit_code = await _read_status_number(status_reader)
         self._has_ended = True

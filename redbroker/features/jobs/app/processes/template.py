@@ -9,7 +9,7 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.base.unix import IS_UNIX, describe_need_of_unix
 from redbroker.features.jobs.app.processes.child_loop import Around, serve
 from redbroker.features.jobs.app.processes.forking import describe_exit, fork
@@ -56,7 +56,7 @@ class Template:
         self._control.setblocking(False)
         self.fork_lock = asyncio.Lock()
         """Hold this lock from `request_child` until the response, so that requests never fill the control socket."""
-        self._exit_task = asyncio.create_task(self._wait_for_exit())
+        self._exit_task = start_own_task(self._wait_for_exit())
 
     def request_child(self, calls: socket.socket, status: socket.socket) -> None:
         """Ask the template to fork a child. Raises TemplateError if it has ended.

@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.background import await_shielded
+from redbroker.base.background import await_shielded, start_own_task
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.troubles import SKIPPED_S, Line, Owner, TroubleKey, Troubles
@@ -140,7 +140,7 @@ class Delivery:
         self._delivered_before_commit = delivered_before
         self._waiting += entries
         if self._waiting and (self._task is None or self._task.done()):
-            self._task = asyncio.create_task(self._deliver(self._task))
+            self._task = start_own_task(self._deliver(self._task))
 
     async def catch_up(self) -> None:
         """Wait until everything is delivered, but only if entries are queued behind those that are being sent.

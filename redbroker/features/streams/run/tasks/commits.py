@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.background import await_shielded, cancel_and_wait, start_own_task
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.progress import DueStep
 from redbroker.base.troubles import Owner, Troubles
@@ -191,7 +191,7 @@ class Commits:
                 fields += f"sent {topic}", time_ms
                 fields += f"reached {topic}", last_delivered.reached_ms - sink_delays[topic]
         changes.add("HSET", self._keys.task, fields, step=2)
-        self._running = asyncio.create_task(self._commit(changes, outputs.entries, trimmed_count, positions))
+        self._running = start_own_task(self._commit(changes, outputs.entries, trimmed_count, positions))
         return changes.nbytes
 
     def note_internal_record(self, record: ConsumerRecord) -> None:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.background import start_own_task
 from redbroker.base.errors import KafkaError
 from redbroker.features.streams.run.tasks.inputs import LIVE_MS
 from redbroker.features.streams.run.tasks.log_ends import load_end_offsets
@@ -136,9 +137,9 @@ class Waiter:
         idle_deadline_ms = self.compute_idle_deadline() if self._context.wait.may_follow_clock else math.inf
         self.is_working = False
         self._wake_clock_ms = min(idle_deadline_ms, self._pipeline.next_due_clock_ms)
-        waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._woken.wait())]
+        waits: list[asyncio.Task[Any]] = [start_own_task(self._woken.wait())]
         if self._wake_clock_ms < math.inf:
-            waits.append(asyncio.create_task(self._clock.sleep_until(int(self._wake_clock_ms))))
+            waits.append(start_own_task(self._clock.sleep_until(int(self._wake_clock_ms))))
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:
