@@ -3,6 +3,7 @@
 These names are the SDK. Each one is imported when it is first used, so `import redbroker` is fast.
 """
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.version import VERSION
@@ -123,9 +124,7 @@ def __getattr__(name: str) -> Any:
     module_name = MODULE_BY_NAME.get(name)
     if module_name is None:
         raise AttributeError(f"module 'redbroker' has no attribute {name!r}")
-    from redbroker.base.late_module import import_late
-
-    value = getattr(import_late(module_name), name)
+    value = getattr(importlib.import_module(module_name), name)
     if name in ("RedBroker", "BatchContext", "BatchRecord", "add_log_fields"):
         # A program can log with a format such as `%(topic)s` before it creates its app, or without one.
         from redbroker.app.calls.log_fields import wrap_formats

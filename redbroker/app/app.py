@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from typing_extensions import TypeForm
 
-    from redbroker.app.hosting import host as hosting
     from redbroker.app.testing.app_test import AppTest
     from redbroker.features.jobs.app import declarations as jobs
     from redbroker.features.jobs.app.sets import job_set as sets
@@ -53,7 +52,6 @@ if TYPE_CHECKING:
     from redbroker.features.schemas.schema import Schema
     from redbroker.features.streams.app import declarations as streams
 else:
-    hosting = LateModule("redbroker.app.hosting.host")  # a module that only names `RedBroker` needs no clients
     jobs = LateModule("redbroker.features.jobs.app.declarations")
     sets = LateModule("redbroker.features.jobs.app.sets.job_set")
     streams = LateModule("redbroker.features.streams.app.declarations")
@@ -129,11 +127,13 @@ class RedBroker(StreamSources):
 
     @hide_locals
     def __init__(self, storage: str | Connection | None = None, **settings: Unpack[AppSettings]) -> None:
+        from redbroker.app.hosting.host import Host  # a module that only names `RedBroker` needs no clients
+
         wrap_logging()
         wrap_thread_pools()
         watch_started_threads()
         config, connection, is_shared = configure_client(AppConfig, Connection, storage, None, settings)
-        self._host = hosting.Host(self, config, connection, is_shared)
+        self._host = Host(self, config, connection, is_shared)
         self._declared = self._host.declared
         self._declared.module_name = find_calling_module()
         self._calls = self._host.calls

@@ -1,11 +1,9 @@
 """A module that is imported at its first use."""
 
 import contextlib
-import gc
 import logging  # noqa: F401 - see the end of this file
 import os
 import threading
-from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
 from types import ModuleType
@@ -33,28 +31,8 @@ class LateModule:
 @cache
 def import_late(name: str) -> ModuleType:
     """Import a module. A fork in another thread waits for that, because its child could never finish the import."""
-    with IMPORT_LOCK, _sparing_collector():
+    with IMPORT_LOCK:
         return import_module(name)
-
-
-@contextlib.contextmanager
-def _sparing_collector() -> Iterator[None]:
-    """Pause the garbage collector, and then move all objects to its oldest generation, which it rarely searches.
-
-    What an import creates lives until the end, so searching it on its way there would only cost time. A program that
-    has disabled the collector, or has frozen objects, keeps that state.
-    """
-    if not gc.isenabled() or gc.get_freeze_count():
-        yield
-        return
-    gc.disable()
-    try:
-        yield
-    finally:
-        if not gc.get_freeze_count():  # another thread may have frozen some
-            gc.freeze()
-            gc.unfreeze()
-        gc.enable()
 
 
 def _release_in_child() -> None:
