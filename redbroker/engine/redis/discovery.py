@@ -7,7 +7,7 @@ are no epochs: two masters are an error, because one of them lacks the newer rec
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -57,7 +57,7 @@ async def discover(target: Target, known_masters: Iterable[Address] = (), *, tim
 
 async def select_newest(
     addresses: Iterable[Address],
-    requests: Iterable[Awaitable[Topology]],
+    requests: Iterable[Coroutine[Any, Any, Topology]],
     timeout_s: float,
     has_enough: Callable[[], bool] = lambda: False,
 ) -> Topology:
