@@ -1,6 +1,7 @@
 """`app.run()`: runs an instance in an event loop of its own, until a signal or a failure."""
 
 import asyncio
+import atexit
 import contextlib
 import gc
 import inspect
@@ -69,6 +70,7 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
                 # Exempt all existing objects from garbage collection. They are mostly imported code, which lives until
                 # the end, and each scan of them would take 50 ms.
                 gc.freeze()
+                atexit.register(gc.unfreeze)  # otherwise Python would not flush the program's open files
             try:
                 await instance.supervisor.ended.wait()
             finally:

@@ -374,3 +374,33 @@ def test_reload_survives_a_syntax_error_and_keeps_the_log_format_of_the_program(
     service.begin("hello")
     service.process.terminate()
     assert service.end() == 0 and "mine: began hello" in service.log and service.log.count("began") == 1
+
+
+OPEN_FILE = """
+import os, signal
+from redbroker import RedBroker
+
+app = RedBroker()
+journal = open("journal", "w")
+journal.write("kept")
+
+@app.topic("orders", value=int).subscribe(group="journal")
+async def stop(order: int) -> None:
+    os.kill(os.getpid(), signal.SIGTERM)
+
+if __name__ == "__main__":
+    app.run()
+"""
+
+
+@pytest.mark.parametrize("arguments", ["shop.py", "-m redbroker run shop:app"])
+async def test_open_files_of_the_program_are_flushed_at_its_end(valkey: Server, tmp_path: Path, arguments: str) -> None:
+    (tmp_path / "shop.py").write_text(OPEN_FILE)
+    sender = RedBroker(valkey.url)
+    orders = sender.topic("orders", value=int)
+    async with sender.sending():
+        await orders.send(1)
+    environment = {**os.environ, "REDBROKER_STORAGE_URL": valkey.url}
+    command = [sys.executable, *arguments.split()]
+    await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, env=environment, timeout=120, check=True)
+    assert (tmp_path / "journal").read_text() == "kept"
