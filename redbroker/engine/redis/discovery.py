@@ -7,11 +7,11 @@ are no epochs: two masters are an error, because one of them lacks the newer rec
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from redbroker.base.background import cancel_and_wait, start_own_task
+from redbroker.base.background import cancel_and_wait, ensure_own_future
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.redis.connection import IDENTITY_COMMANDS, read_master_ids
 from redbroker.engine.redis.connection_errors import classify_connection_errors
@@ -57,7 +57,7 @@ async def discover(target: Target, known_masters: Iterable[Address] = (), *, tim
 
 async def select_newest(
     addresses: Iterable[Address],
-    requests: Iterable[Coroutine[Any, Any, Topology]],
+    requests: Iterable[Awaitable[Topology]],
     timeout_s: float,
     has_enough: Callable[[], bool] = lambda: False,
 ) -> Topology:
@@ -66,12 +66,14 @@ async def select_newest(
     After the first success, the other requests have a short time to end too, unless `has_enough()` is true. Raises
     `StorageError` if none succeeds, or if two different masters reply that are not a cluster.
     """
-    address_by_task = {start_own_task(request): address for address, request in zip(addresses, requests, strict=True)}
-    pending: set[asyncio.Task[Topology]] = set(address_by_task)
+    address_by_task = {
+        ensure_own_future(request): address for address, request in zip(addresses, requests, strict=True)
+    }
+    pending: set[asyncio.Future[Topology]] = set(address_by_task)
     topologies: list[Topology] = []
     failures: list[tuple[Address, Exception]] = []
 
-    def collect(done: Iterable[asyncio.Task[Topology]]) -> None:
+    def collect(done: Iterable[asyncio.Future[Topology]]) -> None:
         for task in done:
             error = task.exception()
             if error is None:
