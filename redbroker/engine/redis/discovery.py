@@ -7,7 +7,7 @@ are no epochs: two masters are an error, because one of them lacks the newer rec
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
