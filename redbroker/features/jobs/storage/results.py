@@ -179,8 +179,12 @@ class Results:
         self._expiry = expiry
         self._deliveries = deliveries
         self._copies_log = RateLimitedLog(log)
-        self.can_register_appended = self._calls.mixes_slots
-        """Whether Redis accepts `register_appended`, whose keys are in two slots."""
+        self._was_rejected = False
+
+    @property
+    def can_register_appended(self) -> bool:
+        """Whether Redis accepts `register_appended`, whose keys are in two slots. A server can become a cluster."""
+        return self._calls.mixes_slots and not self._was_rejected
 
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
         """Store the state of a new job that can start in `delay_ms`. `sent` is the sender's description of it."""
@@ -241,7 +245,7 @@ class Results:
         """Clear `can_register_appended` if such a call has failed for good. A proxy may reject it in its own words."""
         error = None if reply.cancelled() else reply.exception()
         if isinstance(error, KafkaError) and not error.retriable:
-            self.can_register_appended = False
+            self._was_rejected = True
 
     async def has_any_state(self, job_ids: Sequence[str]) -> bool:
         """Return whether a state is stored under any of these ids."""
