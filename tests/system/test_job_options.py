@@ -85,7 +85,7 @@ async def test_a_rare_case(play: Play, case: str) -> None:
 
 @pytest.mark.virtual_time
 async def test_a_queue_whose_jobs_all_poll_says_that_it_is_stuck(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.system.job_options.service.POLL_COUNT", 100)
+    monkeypatch.setattr("tests.system.job_options.service.POLL_COUNT", 70)
     faults = find_faults(await play("polls_status-pause-0"))
     assert any("wait for jobs of this queue" in fault for fault in faults)
     assert all(fault.startswith("check_log") for fault in faults)
