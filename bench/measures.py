@@ -100,15 +100,15 @@ QUEUE_RATES = (
 """RedBroker is the baseline here, so that each of the other queues has a ratio."""
 send_rate = partial(Measure, unit="jobs/s", baseline="dramatiq")
 ONE_SEND = (
-    send_rate("one_send_near_blocking_plain", "`blocking.send`", ratio_at_least=0.8),
-    send_rate("one_send_near_await_plain", "`await send`", ratio_at_least=1.0),
-    send_rate("one_send_near_blocking_result", "`blocking.send` with `result=`", ratio_at_least=0.7),
+    send_rate("one_send_near_blocking_plain", "`blocking.send`", ratio_at_least=1.0),
+    send_rate("one_send_near_await_plain", "`await send`", ratio_at_least=1.2),
+    send_rate("one_send_near_blocking_result", "`blocking.send` with `result=`", ratio_at_least=0.8),
     send_rate("one_send_near_await_result", "`await send` with `result=`", ratio_at_least=0.7),
     send_rate("one_send_far_blocking_plain", "at 1 ms: `blocking.send`", ratio_at_least=0.8),
     send_rate("one_send_far_await_plain", "at 1 ms: `await send`", ratio_at_least=1.0),
     send_rate("one_send_far_blocking_result", "at 1 ms: `blocking.send` with `result=`", ratio_at_least=0.7),
     send_rate("one_send_far_await_result", "at 1 ms: `await send` with `result=`", ratio_at_least=0.7),
-    Measure("one_send_script_time", "a script that sends one job and ends", "ms", ratio_at_most=1.3, baseline="celery"),
+    Measure("one_send_script_time", "a script that sends one job and ends", "ms", ratio_at_most=1.0, baseline="celery"),
     Measure("one_send_script_memory", "the peak memory of this script", "MB", 1, ratio_at_most=1.0, baseline="celery"),
 )
 TYPED_ROWS = {
@@ -119,15 +119,18 @@ TYPED_ROWS = {
     ("p50", "def"): "a lone event, `def`, p50",
 }
 typed_rate = partial(Measure, unit="events/s", ratio_at_least=2.0, baseline="faststream")
-typed_latency = partial(Measure, unit="ms", digits=2, baseline="faststream")
-TYPED_MEASURES = {
-    "memory": {"rate": typed_rate, "p50": partial(typed_latency, ratio_at_most=1.0)},
-    "fsync": {"rate": typed_rate, "p50": partial(typed_latency, ratio_at_most=1.1)},
+typed_latency = partial(Measure, unit="ms", digits=2, ratio_at_most=1.0, baseline="faststream")
+TYPED_MEASURES = {"rate": typed_rate, "p50": typed_latency}
+TYPED_TARGETS = {
+    "typed_memory_rate_async": {"ratio_at_least": 5.0},
+    "typed_memory_p50_async": {"ratio_at_most": 0.77},
 }
+"""Those that differ from the targets above."""
 TYPED = tuple(
-    TYPED_MEASURES[storage][measure](f"typed_{storage}_{measure}_{kind}", prefix + title)
+    TYPED_MEASURES[measure](name, prefix + title, **TYPED_TARGETS.get(name, {}))
     for storage, prefix in (("memory", ""), ("fsync", "with fsync: "))
     for (measure, kind), title in TYPED_ROWS.items()
+    for name in [f"typed_{storage}_{measure}_{kind}"]
 )
 ASKING_CALLERS = {"lone": 1, "32": 32}
 ASKING = (
@@ -142,7 +145,7 @@ DELAYED_EVENTS = Measure("delayed_events_p99", "how late a handler gets a delaye
 SHOP_LIBRARIES = {"sqlalchemy": "SQLAlchemy", "asyncpg": "asyncpg", "django": "Django"}
 SHOP_ROWS = (
     Measure("near_rate", "a backlog", "events/s"),
-    Measure("near_ratio", "a backlog, compared with the loop", "×", 2, at_least=0.7),
+    Measure("near_ratio", "a backlog, compared with the loop", "×", 2, at_least=0.75),
     Measure("near_floor", "the loop itself in six threads or tasks, compared with one", "×", 2),
     Measure("far_rate", "at 1 ms to PostgreSQL", "events/s"),
     Measure("far_ratio", "at 1 ms, compared with the loop", "×", 2, at_least=2),
