@@ -3,7 +3,7 @@
 A target limits the value (`at_least`, `at_most`). If that depends on the machine, it limits a ratio in the same round:
 to `baseline` (`ratio_at_least`, `ratio_at_most`), or to Apache Kafka.
 
-No target is beyond a known floor of the design. docs/internals/benchmarks.md has the measurements of these floors.
+docs/internals/benchmarks.md lists the known floors of the design.
 """
 
 from dataclasses import dataclass, replace
