@@ -6,6 +6,7 @@ to `baseline` (`ratio_at_least`, `ratio_at_most`), or to Apache Kafka.
 docs/internals/benchmarks.md lists the known floors of the design.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import ge, le
@@ -126,12 +127,18 @@ TYPED_TARGETS = {
     "typed_memory_p50_async": {"ratio_at_most": 0.77},
 }
 """Those that differ from the targets above."""
-TYPED = tuple(
-    TYPED_MEASURES[measure](name, prefix + title, **TYPED_TARGETS.get(name, {}))
-    for storage, prefix in (("memory", ""), ("fsync", "with fsync: "))
-    for (measure, kind), title in TYPED_ROWS.items()
-    for name in [f"typed_{storage}_{measure}_{kind}"]
-)
+
+
+def list_typed_measures() -> Iterator[Measure]:
+    """Yield each of `TYPED_ROWS` without and with fsync."""
+    for storage, prefix in (("memory", ""), ("fsync", "with fsync: ")):
+        for (measure, kind), title in TYPED_ROWS.items():
+            name = f"typed_{storage}_{measure}_{kind}"
+            target = TYPED_TARGETS.get(name, {})
+            yield TYPED_MEASURES[measure](name, prefix + title, **target)
+
+
+TYPED = tuple(list_typed_measures())
 ASKING_CALLERS = {"lone": 1, "32": 32}
 ASKING = (
     Measure("asking_lone", "a lone `request`, p50", "ms", 2, ratio_at_most=1, baseline="nats"),

@@ -151,8 +151,9 @@ class InMemory(SimpleTestCase):
             assert tasks.task(timeout_s=5)(no_task).enqueue().status == "SUCCESSFUL"
 
     def test_the_queues_can_be_listed_for_the_check_of_changes(self):
-        reads = [each.topic for each in iterate_declarations(backend.app._declared) if each.role == "read"]
-        assert sorted(reads) == ["default", "mails"]
+        declarations = iterate_declarations(backend.app._declared)
+        read_topics = [declaration.topic for declaration in declarations if declaration.role == "read"]
+        assert sorted(read_topics) == ["default", "mails"]
 
     def test_cancel(self):
         result = echo.enqueue(1)
