@@ -275,7 +275,8 @@ def test_a_wrong_last_row_in_a_pipe_sends_nothing(last_row: str, reason: str) ->
     assert as_json("topic", "list") == []
     command("topic", "create", "rows", "-p", "1")
     assert reason in produce_from_pipe((table + last_row).encode(), *words).stderr.decode()
-    assert produce_from_pipe(table.encode(), *words).returncode == 0
+    [note] = produce_from_pipe(table.encode(), *words).stderr.splitlines()
+    assert note.startswith(b"rows begin below the header in line 1: ")
     assert [json.loads(line) for line in command("consume", "rows").lines] == rows
 
 
