@@ -49,7 +49,7 @@ def settings_page() -> str:
             *rows_of(SAME),
             "## Rules of the cluster",
             "",
-            "[The guide](../guides/rules.md) shows how to set them, and when a setting applies.",
+            "[The guide](../guides/workers.md#rules-of-the-cluster) shows how to set them, and when a setting applies.",
             "",
             "| broker config | setting | default | |",
             "|---|---|---|---|",

@@ -110,7 +110,7 @@ class RedBroker(StreamSources):
         async with app.sending():  # in a web server, if other processes have the handlers
             sent = await mails.send("ann", result=True)
             print(await app.job(sent.id).status())
-            print(await app.job_set("an unknown id").status())  # see docs/guides/job-sets.md
+            print(await app.job_set("an unknown id").status())  # see docs/guides/jobs.md#job-sets
 
         async with app.lifespan():  # in a web server that has them, too; a service calls app.run()
             await app.send("lines", "second")

@@ -1,4 +1,4 @@
-"""The commands of docs/guides/backup.md restore the data of each kind of storage."""
+"""The commands of docs/guides/restore.md restore the data of each kind of storage."""
 
 import re
 import shutil

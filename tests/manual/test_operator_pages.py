@@ -1,4 +1,4 @@
-"""The first commands of docs/guides/workers.md and docs/guides/rules.md print what these pages show."""
+"""The first commands of docs/guides/workers.md and docs/guides/workers.md print what these pages show."""
 
 import re
 import shlex

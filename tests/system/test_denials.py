@@ -1,4 +1,4 @@
-"""A service with the permissions of docs/guides/teams.md causes no denied requests once it runs."""
+"""A service with the permissions of docs/guides/security.md causes no denied requests once it runs."""
 
 import asyncio
 import contextlib

@@ -325,7 +325,7 @@ def test_an_administrator_changes_users_and_quotas(teams: Teams) -> None:
 
 def prepare_manual(teams: Teams, folder: Path) -> tuple[str, str, str]:
     """Write the files of the manual's page. Returns its commands: of the operator, with flags, and of the team."""
-    page = (Path(__file__).parents[3] / "docs/guides/teams.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/security.md").read_text()
     page = page.replace("localhost:9094", teams.servers.addresses["sasl_ssl"])
     operator, _of_service, flags, settings, team = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)
     shutil.copy(teams.servers.authority.ca, folder / "tls.crt")

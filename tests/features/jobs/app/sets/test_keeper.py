@@ -1,4 +1,4 @@
-"""Redriven jobs repair their set, as docs/guides/job-sets.md says."""
+"""Redriven jobs repair their set, as docs/guides/jobs.md says."""
 
 import asyncio
 import sys
