@@ -547,7 +547,8 @@ class RedBroker(StreamSources):
         queues   run only the jobs of these queues. Default: all whose functions this process has imported
 
         At the start, it waits for Redis up to `storage_start_ms`, or with an outbox without a limit. If Redis does not
-        respond at the stop, it ends at most 10 s after `drain_s`. A second signal ends the process at once.
+        respond at the stop, it waits `drain_s` for running calls, about 10 s for its groups, and `drain_s` for unsent
+        records. A second signal ends the process at once.
 
         Raises RuntimeError if the app runs already, or if an event loop runs in this thread: in Jupyter, use
         `async with app:` instead. Raises ValueError if this process has no functions for one of `queues`, and

@@ -312,7 +312,7 @@ STUBBORN = """
 import asyncio, sys
 from redbroker import RedBroker
 
-app = RedBroker(sys.argv[1], storage_timeout_ms=500)
+app = RedBroker(sys.argv[1], storage_timeout_ms=500, close_timeout_ms=500)
 work = app.topic("work", value=str, partitions=1)
 
 @work.subscribe(group="g", drain_s=1)
@@ -329,7 +329,11 @@ app.run()
 
 @pytest.mark.parametrize("how", ["commits", "sends"])
 async def test_a_service_stops_in_time_while_redis_hangs(silent: Server, how: str) -> None:
-    """Records that it could not commit are handled again."""
+    """Records that it could not commit are handled again. The waits of the stop add up to 8 seconds."""
+    async with Connection(silent.url) as connection:
+        await connection.engine.topics.create("work", 1)
+        async with Producer(connection) as producer:
+            await producer.send("work", how.encode())
     process = subprocess.Popen(  # noqa: ASYNC220
         [*WARM, "-c", STUBBORN, silent.url],
         stdin=subprocess.PIPE,
@@ -339,10 +343,6 @@ async def test_a_service_stops_in_time_while_redis_hangs(silent: Server, how: st
         cwd=ROOT,
     )
     try:
-        async with Connection(silent.url) as connection:
-            await connection.engine.topics.create("work", 1)
-            async with Producer(connection) as producer:
-                await producer.send("work", how.encode())
         assert process.stdout is not None
         assert await asyncio.to_thread(process.stdout.readline) == "began\n"
         silent.stop()
