@@ -14,7 +14,7 @@ from tests.support.command import command
 from tests.support.quorum import DURABLE, a_quorum
 from tests.support.servers import Server, wait_until
 
-PAGE = Path(__file__).parents[2] / "docs" / "guides" / "backup.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides" / "restore.md"
 SNAPSHOT = "umask 077\nredis-cli -h HOST -p PORT --rdb backup.rdb"
 pytestmark = [pytest.mark.slow, pytest.mark.needs("redis-cli")]
 
@@ -29,7 +29,7 @@ def shell(script: str, *servers: Server, **variables: object) -> None:
 
 def blocks() -> tuple[str, str]:
     """The commands that set old data aside, and those that restore a snapshot."""
-    _, aside, restore, _ = re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.S)
+    aside, restore = re.findall(r"```sh\n( *mkdir .*?)```", PAGE.read_text(), re.S)
     return aside, restore
 
 

@@ -142,7 +142,7 @@ def test_a_backup_is_restored_as_the_manual_says(tmp_path: Path, setup: str) -> 
     namespace = Namespace(tmp_path / "pods", package(setup), stored, server=redis_binary(), forks=True)
     backup_commands = re.findall(r"^kubectl exec valkey-0 -- (.*)", MANUAL.replace("\\\n", ""), re.M)
     [elect_command] = re.findall(r"kubectl exec voter-0 -- (redbroker cluster elect .*)`", MANUAL)
-    backup_guide = (ROOT / "docs" / "guides" / "backup.md").read_text()
+    backup_guide = (ROOT / "docs" / "guides" / "restore.md").read_text()
     move_data, install_snapshot = re.findall(r"^   ```sh\n(   mkdir .*?)```", backup_guide, re.M | re.S)
     copies = namespace.replicas("valkey")
     voter = namespace.pods["voter-0"]
