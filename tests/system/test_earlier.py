@@ -8,10 +8,12 @@ import pytest
 
 from tests.system.earlier.__main__ import ADDITIONS, create_environment
 from tests.system.earlier.evidence import Evidence, check_code, check_package
+from tests.system.earlier.releases import LAST_RELEASE, UPGRADE_STEPS, UPGRADE_VARIABLES
 
 pytestmark = pytest.mark.slow
 
 
+CHANGELOG = Path(__file__).parents[2] / "CHANGELOG.md"
 EXAMPLE = "import redbroker\nprint(redbroker.__name__)\n"
 
 
@@ -51,3 +53,9 @@ def test_a_run_of_nothing_fails(tree: Path) -> None:
     evidence = record(tree, "-c", "pass")
     assert check_package(evidence)[0].startswith("no process has imported redbroker")
     assert check_code(evidence, tree)[-1].startswith("no code has run")
+
+
+def test_the_changelog_has_each_step_that_the_code_of_the_release_needs() -> None:
+    newer_entries, _ = CHANGELOG.read_text().split(f"Commit `{LAST_RELEASE}`")
+    steps = [*UPGRADE_STEPS, *(f"`{name}={value}`" for name, value in UPGRADE_VARIABLES.items())]
+    assert not [step for step in steps if step not in newer_entries]

@@ -1,7 +1,8 @@
 """`make test-last-release` runs the examples and the manual's code of the last release with today's package.
 
-The release is unpacked from the git history without its package, and its own tests run its unchanged code. Arguments
-are passed to pytest. They can select fewer tests, so with arguments, code that has not run is no failure.
+The release is unpacked from the git history without its package, and its own tests run its code, with only the
+upgrade steps applied. Arguments are passed to pytest. They can select fewer tests, so with arguments, code that has not
+run is no failure.
 """
 
 import os
@@ -14,7 +15,7 @@ import venv
 from pathlib import Path
 
 from tests.system.earlier.evidence import Evidence, check_code, check_package
-from tests.system.earlier.releases import DESELECTED, EDITS, LAST_RELEASE, TESTS, UPGRADE_STEPS
+from tests.system.earlier.releases import DESELECTED, EDITS, LAST_RELEASE, TESTS, UPGRADE_STEPS, UPGRADE_VARIABLES
 from tests.system.faults.versions import find_commit, git
 
 ADDITIONS = Path(__file__).with_name("additions")
@@ -38,12 +39,13 @@ def unpack(tree: Path) -> None:
     archive.check_returncode()
     tree.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", str(tree)], input=archive.stdout, check=True)
-    for path in tree.glob("tests/**/*.py"):
-        if path.parent == tree / "tests/system/earlier":  # the release's own list of edits
-            continue
+    own_edits = tree / "tests/system/earlier"  # the release's own lists of replacements
+    tests = [path for path in tree.glob("tests/**/*.py") if path.parent != own_edits]
+    for path in tests:
         replace_strings(path, EDITS)
-    for path in [tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("examples/**/*.py")]:
-        replace_strings(path, UPGRADE_STEPS)
+    for path in [tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("examples/**/*.py"), *tests]:
+        for replacements in UPGRADE_STEPS.values():
+            replace_strings(path, replacements)
     shutil.copytree(ADDITIONS, tree / "additions", ignore=shutil.ignore_patterns("__pycache__"))
 
 
@@ -95,7 +97,7 @@ def run_tests(folder: Path, arguments: list[str]) -> int:
     ]
     # Without it, each process would compile the release's tests and examples again.
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    return subprocess.run(command, cwd=tree, env=variables).returncode
+    return subprocess.run(command, cwd=tree, env=variables | UPGRADE_VARIABLES).returncode
 
 
 def check_release(folder: Path, arguments: list[str]) -> list[str]:

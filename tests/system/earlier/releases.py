@@ -41,19 +41,6 @@ NOT_RUN = {
 EDITS = {
     # Tests listen only on loopback.
     'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
-    # Django has its own tasks, so their backport is not installed.
-    "from django_tasks import task": "from django.tasks import task",
-    # Upgrade step: a test must look at the failures that it causes.
-    'assert not t.records("payments.dlq")': 'assert t.failures and not t.records("payments.dlq")',
-    'assert not t.records("billing.dlq")': 'assert bool(t.failures) != is_decoded and not t.records("billing.dlq")',
-    'assert "the mail server" in names': 'assert t.failures and "the mail server" in names',
-    # Upgrade step: the later records of a key wait behind a failed one, so they do not fail as well.
-    '[*["OperationalError"] * 2, "ValueError"]': '["OperationalError", "ValueError"]',
-    # Upgrade step: Redis needs an append-only file. The pod has none of the variables of the tests.
-    '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")': (
-        '    valkey.command("CONFIG", "SET", "appendonly", "yes")\n'
-        '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")'
-    ),
     # Inner names that have changed.
     "from redbroker.app.earlier_attributes import ATTRIBUTES": "ATTRIBUTES = {}",
     "from redbroker.django_tasks.framework import tasks": "from django import tasks",
@@ -78,16 +65,34 @@ EDITS = {
     "self.client_id, **fields))": "self.client_id, **fields), BROKER_EXTENSIONS.apis)",
     "self._frames.get())[4:])": "self._frames.get())[4:], BROKER_EXTENSIONS.apis)",
 }
-"""Strings that are replaced in the folder `tests` of the release.
-
-A name that the manual shows does not belong here. A check may change only by an upgrade step of CHANGELOG.md.
-"""
+"""Strings that are replaced in the folder `tests` of the release. A name that the manual shows does not belong here."""
 
 UPGRADE_STEPS = {
-    # Windows and joins of streams need `grace=`.
-    'windowed_by(tumbling("1d"))': 'windowed_by(tumbling("1d", grace="0s"))',
-    'windowed_by(tumbling("1h"),': 'windowed_by(tumbling("1h", grace="0s"),',
-    'windowed_by(hopping("1h", "5m"))': 'windowed_by(hopping("1h", "5m", grace="0s"))',
-    'within="10m", idle=': 'within="10m", grace="0s", idle=',
+    "`from django.tasks import task`": {"from django_tasks import task": "from django.tasks import task"},
+    "Read `t.failures`": {
+        'assert not t.records("payments.dlq")': 'assert t.failures and not t.records("payments.dlq")',
+        'assert not t.records("billing.dlq")': 'assert bool(t.failures) != is_decoded and not t.records("billing.dlq")',
+        'assert "the mail server" in names': 'assert t.failures and "the mail server" in names',
+    },
+    # So the later records of the key do not fail as well.
+    "A `Retry` keeps the order of a key": {
+        '[*["OperationalError"] * 2, "ValueError"]': '["OperationalError", "ValueError"]',
+    },
+    # The pod has none of the variables of the tests.
+    "`CONFIG SET appendonly yes`": {
+        '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")': (
+            '    valkey.command("CONFIG", "SET", "appendonly", "yes")\n'
+            '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")'
+        ),
+    },
+    '`grace="0s"` for the earlier results': {
+        'windowed_by(tumbling("1d"))': 'windowed_by(tumbling("1d", grace="0s"))',
+        'windowed_by(tumbling("1h"),': 'windowed_by(tumbling("1h", grace="0s"),',
+        'windowed_by(hopping("1h", "5m"))': 'windowed_by(hopping("1h", "5m", grace="0s"))',
+        'within="10m", idle=': 'within="10m", grace="0s", idle=',
+    },
 }
-"""Strings that are replaced in the manual and the examples of the release. Each is an upgrade step of CHANGELOG.md."""
+"""Words of CHANGELOG.md, each with the strings that this step replaces in the release's manual, examples and tests."""
+
+UPGRADE_VARIABLES = {"REDBROKER_STORAGE_URL": "embedded:", "REDBROKER_STORAGE_DISPOSABLE": "true"}
+"""The upgrade steps that set an environment variable."""

@@ -32,9 +32,6 @@ def own_surroundings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
     """Protect the data of the person who runs the tests, and let the garbage collector end the clients of tests."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))
-        # Upgrade steps: name the storage, and say that a Redis without an append-only file may lose its data.
-        patch.setenv("REDBROKER_STORAGE_URL", "embedded:")
-        patch.setenv("REDBROKER_STORAGE_DISPOSABLE", "true")
         patch.setattr(gc, "freeze", lambda: None)
         yield
 
