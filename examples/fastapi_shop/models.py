@@ -8,7 +8,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from redbroker import outbox_tables
 
-engine = create_engine(os.environ["DATABASE_URL"], pool_size=10, pool_pre_ping=True)
+engine = create_engine(os.environ["DATABASE_URL"], pool_pre_ping=True)
 Session = sessionmaker(engine)
 
 

@@ -29,8 +29,8 @@ class Billed(BaseModel):
 
 
 app = RedBroker()
-orders = app.topic("orders", key=str, value=Placed, partitions=6)
-invoices = app.topic("invoices", key=str, value=Billed, partitions=6)
+orders = app.topic("orders", key=str, value=Placed)
+invoices = app.topic("invoices", key=str, value=Billed)
 outbox = app.outbox(engine)
 inbox = app.inbox(engine)
 

@@ -32,7 +32,7 @@ PROJECT = ROOT / "examples" / "fastapi_shop"
 PAGE = (ROOT / "docs" / "guides" / "production.md").read_text()
 FIRST_SECTIONS = PAGE.partition("## 8. Change an event")[0]
 CHANGE_SECTION = (ROOT / "docs/reference/details/check.md").read_text().partition("## If a sender was deployed")[2]
-RUN_HANDLERS = "redbroker run shop:app --processes 2 --http 127.0.0.1:8080"
+RUN_HANDLERS = "redbroker run shop:app --http 127.0.0.1:8080"
 WAIT_S = 90
 UNBILLED_ORDERS = "SELECT id FROM orders EXCEPT SELECT order_id FROM invoices"
 OVERTAKEN_ORDERS = """
@@ -96,10 +96,10 @@ class Shop:
             for part in shown_line.split("…"):
                 assert " ".join(part.split()) in " ".join(output.split()), output
 
-    def start(self, line: str, *ports: int) -> subprocess.Popen[bytes]:
-        """Start a server of the page, and wait until it is alive on these ports."""
+    def start(self, line: str, *ports: int, options: str = "") -> subprocess.Popen[bytes]:
+        """Start a server of the page, with more options, and wait until it is alive on these ports."""
         assert line in PAGE
-        command = self.build_command(line)
+        command = self.build_command(f"{line} {options}")
         with (self.folder / "log").open("a") as log:
             process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
         self.stack.enter_context(process)
@@ -108,7 +108,7 @@ class Shop:
         return process
 
     def start_handlers(self) -> subprocess.Popen[bytes]:
-        process = self.start(RUN_HANDLERS, self.probe_port, self.probe_port + 1)
+        process = self.start(RUN_HANDLERS, self.probe_port, self.probe_port + 1, options="--processes 2")
         wait_until(lambda: self.passes("/readyz"), WAIT_S)
         return process
 
@@ -218,11 +218,13 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 @pytest.fixture
 def shop(tmp_path: Path) -> Iterator[Shop]:
-    """An empty folder, an empty database, and a Redis with the settings of the checklist."""
+    """An empty folder, an empty database, and a Redis with the settings to which the checklist leads."""
     if INITDB is None:
         missing("postgresql")
+    redis_page = (ROOT / "docs/guides/redis.md").read_text()
+    settings = dict(re.findall(r"^(append\w+|maxmemory\S*) (\w+)$", redis_page, re.M))
     options = []
-    for name, value in re.findall(r"^   (append\w+|maxmemory\S*) (\w+)$", PAGE, re.M):
+    for name, value in settings.items():
         options += [f"--{name}", value]
     log = tmp_path / "log"
     log.touch()
@@ -257,9 +259,9 @@ def place_orders_and_find_dead_letter(shop: Shop) -> None:
     shop.is_provider_busy = False
     wait_until(lambda: len(shop.mails) == 11, WAIT_S)
     shop.follow("redbroker group describe billing", section=FIRST_SECTIONS)
-    shop.follow("redbroker group give-up billing orders:0:0 --yes")
-    shop.follow("redbroker dlq list billing.dlq")
-    shop.follow("redbroker dlq show billing.dlq 0:0")
+    shop.follow("redbroker group give-up billing orders:2:1 --yes")
+    assert re.search(r"0:0 .* billing .* KeyError: 'IT'", shop.run("redbroker dlq list billing.dlq"))
+    assert re.search(r"raised at +shop\.py:\d+ in bill", shop.run("redbroker dlq show billing.dlq 0:0"))
 
 
 def crash_redis(shop: Shop) -> None:

@@ -118,7 +118,7 @@ def shared_topics(project: Path) -> None:
     """The modules of the guide about shared topics, and two more. The first line of each block names its file."""
     (project / "mailer.py").write_text(MAILER)
     (project / "revenue.py").write_text(REVENUE)
-    for block in examples_of("sharing-topics.md"):
+    for block in examples_of("events.md")[1:]:
         file_name = block.splitlines()[0].removeprefix("# ")
         (project / file_name).write_text(block)
 
@@ -147,7 +147,7 @@ def test_asyncapi_lists_only_what_a_service_uses(capsys: pytest.CaptureFixture[s
     print_asyncapi("billing:app")
     operations = json.loads(capsys.readouterr().out)["operations"]
     listed = " and ".join(f"`{name}`" for name in operations)
-    assert f"lists the operations {listed}." in PAGE.with_name("sharing-topics.md").read_text()
+    assert f"lists the operations {listed}." in PAGE.with_name("events.md").read_text()
 
     print_asyncapi("mailer:app")
     assert list(json.loads(capsys.readouterr().out)["operations"]) == ["receive.invoices.mailer"]

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from redbroker.app import commands
 from redbroker.wire.record_set import is_compiled
 from tests.support.programs import ROOT
 from tests.system.earlier.releases import LAST_RELEASE
@@ -31,7 +32,7 @@ def read_table(heading: str) -> list[list[str]]:
 
 
 def parse_requirement(requirement: str) -> tuple[str, str]:
-    """Return the name and the lowest version. Fail if there is an upper limit: the page says that there is none."""
+    """Return the name and the lowest version. Fail if there is an upper limit."""
     match = re.fullmatch(r"([\w-]+)(?:\[.*\])?>=([\w.]+)(?:;.*)?", requirement)
     assert match, requirement
     return match[1], match[2]
@@ -64,6 +65,12 @@ def test_the_table_of_extras_has_all_extras_for_users() -> None:
     rows = read_table("Extras")
     assert {thin.strip("`") for _, thin, _ in rows if "`" in thin} == THIN_EXTRAS
     assert {full.strip("`") for _, _, full in rows if "`" in full} == FULL_EXTRAS
+
+
+def test_the_table_of_packages_has_the_commands_of_the_small_one() -> None:
+    [(package, _, contents), _] = read_table("Installing")
+    assert package == f"`{THIN['name']}`"
+    assert set(re.findall(r"`(\w+)`", contents)) == {*commands.NAMES, "version"}
 
 
 def test_the_versions_in_sentences_are_those_that_are_declared_and_tested() -> None:

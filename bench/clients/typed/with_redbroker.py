@@ -10,7 +10,6 @@ from bench.clients.typed import HANDLERS, KINDS, Invoice, Order, bill, take_turn
 from redbroker import Consumer, RedBroker, TopicPartition
 
 PARTITIONS = 6
-"""As in docs/guides/production.md."""
 
 
 class Shop:

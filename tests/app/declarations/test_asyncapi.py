@@ -222,7 +222,7 @@ def test_the_parser_of_asyncapi_accepts_it(printed: str) -> None:
 
 
 async def test_the_example_of_the_guide(capsys: pytest.CaptureFixture[str]) -> None:
-    [block] = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/guides/events.md").read_text(), re.M | re.S)
+    block, *_ = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/guides/events.md").read_text(), re.M | re.S)
     names: dict[str, Any] = {"__name__": __name__}
     exec(block, names)
     async with names["app"].test() as t:
