@@ -1,4 +1,4 @@
-"""The first commands of docs/guides/workers.md and docs/guides/workers.md print what these pages show."""
+"""The commands of docs/guides/workers.md print what the page shows."""
 
 import re
 import shlex
@@ -15,7 +15,7 @@ from tests.support.servers import Server, free_port
 pytestmark = pytest.mark.slow
 
 
-GUIDES = Path(__file__).parents[2] / "docs" / "guides"
+PAGE = Path(__file__).parents[2] / "docs" / "guides" / "workers.md"
 
 
 def find_examples(page: str) -> list[tuple[str, str]]:
@@ -26,9 +26,8 @@ def find_examples(page: str) -> list[tuple[str, str]]:
 def test_a_worker_starts_as_its_page_shows(valkey: Server) -> None:
     kafka_port = str(free_port())
     replacements = {"redis://localhost:6379": valkey.url, "9644": str(free_port()), "9092": kafka_port}
-    page = (GUIDES / "workers.md").read_text()
-    page = re.sub("|".join(replacements), lambda match: replacements[match[0]], page)
-    [(arguments, output)] = find_examples(page)
+    page = re.sub("|".join(replacements), lambda match: replacements[match[0]], PAGE.read_text())
+    (arguments, output), _ = find_examples(page)
     words = [sys.executable, "-m", "redbroker", *shlex.split(arguments), "--port", kafka_port]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as worker:
         try:
@@ -42,9 +41,11 @@ def test_a_worker_starts_as_its_page_shows(valkey: Server) -> None:
 def test_rules_change_as_their_page_shows(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.url)
     monkeypatch.setenv("REDBROKER_KEY_PREFIX", f"page{time.time_ns()}")
-    examples = find_examples((GUIDES / "rules.md").read_text().replace("redis://localhost:6379", valkey.url))
-    assert len(examples) == 2
-    for arguments, output in examples:
-        result = command(*shlex.split(arguments))
-        assert result.code == 0, result.err
-        assert result.out.split() == output.split()
+    _, (arguments, output) = find_examples(PAGE.read_text().replace("redis://localhost:6379", valkey.url))
+    result = command(*shlex.split(arguments))
+    assert result.code == 0, result.err
+    assert result.out.split() == output.split()
+
+    result = command("cluster", "config", "--unset", "num.partitions")
+    assert result.code == 0, result.err
+    assert result.lines[-1].split() == ["num.partitions", "12", "4", "(default)"]

@@ -1,4 +1,4 @@
-"""The examples of redis.md, durability.md and retention.md work, and a killed Redis loses what redis.md says."""
+"""The examples of redis.md and retention.md work, and a killed Redis loses what redis.md says."""
 
 import contextlib
 import re
@@ -16,6 +16,16 @@ pytestmark = pytest.mark.slow
 
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
 ORDERS = [f"order {number}" for number in range(100)]
+APPEND_ONLY = "appendonly yes\n"
+RISKS_OF_DEFAULTS = """\
+✗ risk  127.0.0.1:6379: appendonly is no
+        a restart loses every record since the last snapshot
+        fix: CONFIG SET appendonly yes
+· note  127.0.0.1:6379: there are no replicas
+        a lost disk loses the log
+        fix: add a replica per master
+1 risk
+"""
 
 
 @pytest.fixture(params=["valkey", pytest.param("redis", marks=pytest.mark.needs("redis-server"))])
@@ -94,9 +104,7 @@ def test_default_settings_lose_everything_since_the_last_snapshot(binary: str | 
 
 
 def test_one_line_keeps_all_records_if_the_process_crashes(binary: str | None) -> None:
-    _, one_line = read_blocks("redis.md", "")
-    assert len(one_line.splitlines()) == 1
-    with start_server(one_line, binary) as server:
+    with start_server(APPEND_ONLY, binary) as server:
         create_orders(server)
         # The page excludes a slow disk, for which Redis holds writes back in this buffer.
         wait_until(lambda: server.info("aof_buffer_length") == "0")
@@ -105,7 +113,7 @@ def test_one_line_keeps_all_records_if_the_process_crashes(binary: str | None) -
 
 
 def test_the_recommended_file_has_no_risk_and_keeps_all_records(binary: str | None) -> None:
-    config, _ = read_blocks("redis.md", "")
+    [config] = read_blocks("redis.md", "")
     [example] = read_blocks("redis.md", "console")
     with start_server(config, binary) as server:
         assert_shows(example.replace("127.0.0.1:6379", server.address), run(server, "doctor"))
@@ -115,11 +123,10 @@ def test_the_recommended_file_has_no_risk_and_keeps_all_records(binary: str | No
 
 
 def test_a_server_with_a_snapshot_starts_empty_if_only_its_file_gets_the_line(binary: str | None) -> None:
-    _, one_line = read_blocks("redis.md", "")
     with start_server("", binary) as server:
         create_orders(server)
         server.command("SAVE")
-        (server.directory / "redis.conf").write_text(one_line)
+        (server.directory / "redis.conf").write_text(APPEND_ONLY)
         crash_and_restart(server)
         assert server.command("DBSIZE") == 0
 
@@ -137,27 +144,24 @@ def test_a_running_server_keeps_its_data_with_the_commands_of_the_page(binary: s
 
 
 def test_doctor_reports_the_risk_of_default_settings() -> None:
-    [example] = read_blocks("durability.md", "console")
     with start_server("") as server:
         result = command("doctor", "--storage", server.url)
         assert result.code == 3
-        assert_shows(example.replace("127.0.0.1:6379", server.address), result.out + result.err)
+        assert_shows(RISKS_OF_DEFAULTS.replace("127.0.0.1:6379", server.address), result.out + result.err)
 
 
-def test_doctor_judges_each_eviction_policy_as_the_page_says() -> None:
-    page = (GUIDES / "redis.md").read_text()
-    rows = re.findall(r"^\| `(noeviction|\w+-lru)`.* \| (?:a )?(\w+)(?:, [^|]*)? \|$", page, re.M)
-    assert len(rows) == 3
+def test_doctor_judges_each_eviction_policy() -> None:
+    verdicts = {"noeviction": [], "volatile-lru": ["note"], "allkeys-lru": ["risk"]}
     with Server() as server:
-        for policy, verdict in rows:
+        for policy, expected_levels in verdicts.items():
             server.command("CONFIG", "SET", "maxmemory-policy", policy)
             output = command("doctor", "--storage", server.url).out
             levels = re.findall(r"(\w+) +\S+ maxmemory-policy is", output)
-            assert levels == ([] if verdict == "nothing" else [verdict]), output
+            assert levels == expected_levels, output
 
 
 def test_the_commands_for_retention() -> None:
-    opening, sizes = read_blocks("retention.md", "console")
+    [opening] = read_blocks("retention.md", "console")
     with Server() as server:
         output = ""
         for line in re.findall(r"^\$ redbroker (.*)", opening, re.M):
@@ -165,11 +169,11 @@ def test_the_commands_for_retention() -> None:
             assert result.code == 0, result.err
             output += result.out + result.err
         assert_shows(opening, output)
+        assert_shows("retention.ms 3600000 topic", output)
 
         for line in read_blocks("retention.md", "sh"):
             run(server, *shlex.split(line.removeprefix("redbroker ")))
         assert_shows("retention.bytes 100000000\nretention.ms -1", run(server, "topic", "config", "orders"))
-        assert_shows("cleanup.policy compact", run(server, "topic", "config", "prices"))
-
-        size_command, columns, *_ = sizes.splitlines()
-        assert_shows(columns, run(server, *shlex.split(size_command.removeprefix("$ redbroker "))))
+        prices = run(server, "topic", "config", "prices")
+        assert_shows("cleanup.policy compact\nmax.compaction.lag.ms 86400000", prices)
+        assert_shows("topic partitions records bytes memory", run(server, "topic", "list", "--sizes"))

@@ -27,7 +27,7 @@ def test_ten_commands_lead_to_tls_a_login_and_permissions(
     valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, all_in_shell: bool
 ) -> None:
     """The quick case runs the short commands of `redbroker` in this process: their starts take most of the time."""
-    start, send = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), re.M | re.S)
+    start, send, *_ = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), re.M | re.S)
     assert len(re.sub(r"<<END$.*?^END$", "", start + send, flags=re.M | re.S).splitlines()) <= 10
 
     def adapted(script: str) -> str:

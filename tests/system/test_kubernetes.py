@@ -302,7 +302,7 @@ def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path:
         bill(namespace, options)
         use_forwarded_ports(first, authority)
         assert first.stop() == 0
-    table = MANUAL[MANUAL.index("| secret |") : MANUAL.index("Apply the installation.")]
+    table = MANUAL[MANUAL.index("| secret |") : MANUAL.index("## Your services")]
     certified = [re.sub(r"-\d", "-[0-2]", name) for name in re.findall(r"`(\S+)`", table.replace("NAMESPACE", "shop"))]
     assert not [name for name in {*namespace.names, "localhost"} if not any(fnmatch(name, each) for each in certified)]
 

@@ -324,10 +324,14 @@ def test_an_administrator_changes_users_and_quotas(teams: Teams) -> None:
 
 
 def prepare_manual(teams: Teams, folder: Path) -> tuple[str, str, str]:
-    """Write the files of the manual's page. Returns its commands: of the operator, with flags, and of the team."""
+    """Write the files of the manual's page. Returns the operator's commands, one with flags, and the team's."""
     page = (Path(__file__).parents[3] / "docs/guides/security.md").read_text()
-    page = page.replace("localhost:9094", teams.servers.addresses["sasl_ssl"])
-    operator, _of_service, flags, settings, team = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)
+    address = teams.servers.addresses["sasl_ssl"]
+    _, rest = page.replace("localhost:9094", address).split("## One cluster for many teams\n")
+    section, _, _ = rest.partition("\n## ")
+    operator, _of_service, settings, team = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    login = "--user shop --password-file shop.password --ca-file tls.crt"
+    flags = f"redbroker --bootstrap-server {address} {login} topic list\n"
     shutil.copy(teams.servers.authority.ca, folder / "tls.crt")
     (folder / "shop.password").write_text("shop-secret\n")
     (folder / "team.toml").write_text(settings)

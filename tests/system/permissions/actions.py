@@ -1,6 +1,6 @@
 """What a user can do with queues, and the permissions that the manual names for it.
 
-They are from the tables in docs/reference/details/queues.md ("Permissions"), teams.md and console.md.
+They are from the tables in docs/reference/details/queues.md ("Permissions"), security.md and console.md.
 """
 
 from collections.abc import Callable
