@@ -46,8 +46,8 @@ def settings(
     assert not [warning for warning in warnings if not EXPECTED_WARNING.search(warning)]
 
 
-async def run_guide(guide: str, valkey: Server) -> dict[str, Any]:
-    return await run_blocks(*(block.replace(URL, valkey.url) for block in read_blocks(guide)))
+async def run_guide(valkey: Server) -> dict[str, Any]:
+    return await run_blocks(*(block.replace(URL, valkey.url) for block in read_blocks("jobs.md")))
 
 
 test_retries = page.test_a_job_is_retried_after_10_and_20_seconds
@@ -84,8 +84,8 @@ async def test_changes_during_a_run_cause_one_more_run(valkey: Server) -> None:
 
 
 async def test_each_function_of_the_guide_succeeds(valkey: Server) -> None:
-    names = await run_guide("jobs.md", valkey)
-    arguments = {"resize": 7, "compress": 7, "export": 2, "download": "a.jpg", "render": 7, "convert": 7}
+    names = await run_guide(valkey)
+    arguments = {"resize": 7, "export": 2, "download": "a.jpg", "render": 7, "convert": 7}
     async with names["app"]:
         for function, argument in arguments.items():
             sent = await names[function].options(result=True).send(argument)
@@ -93,7 +93,8 @@ async def test_each_function_of_the_guide_succeeds(valkey: Server) -> None:
 
 
 async def test_each_set_of_the_guide_finishes(valkey: Server) -> None:
-    names = await run_guide("job-sets.md", valkey)
+    names = await run_guide(valkey)
+    await run_blocks(page.NESTED_SETS, names=names)
     async with names["app"]:
         async with names["report"].open_set(7) as job_set:
             await job_set.add(names["read_archive"], 7)
@@ -103,7 +104,7 @@ async def test_each_set_of_the_guide_finishes(valkey: Server) -> None:
 
 
 async def test_one_redrive_finishes_a_set_after_a_member_has_failed(valkey: Server) -> None:
-    names = await run_guide("job-sets.md", valkey)
+    names = await run_guide(valkey)
     is_repaired = False
 
     @names["documents"].function(retry=Retry(on=()))

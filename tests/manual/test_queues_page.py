@@ -32,7 +32,6 @@ def read_blocks(page: str, language: str = "python") -> list[str]:
 
 
 (
-    FIRST,
     TASKS,
     WEB,
     RETRY,
@@ -42,11 +41,31 @@ def read_blocks(page: str, language: str = "python") -> list[str]:
     EXPIRES,
     UNIQUE,
     LIMITS,
-    KEYS,
     TESTS,
+    KEYS,
     QUEUES,
     SHIPPING,
 ) = read_blocks("queues.md")
+
+NESTED_SETS = """
+@documents.function
+def split(document: int, page_count: int) -> None:
+    with report.open_set(document) as pages:
+        for page in range(page_count):
+            pages.add(read_page, document, page)
+
+
+@documents.function
+def report(job: Job, document: int) -> None:
+    print(document, [member.state for member in job.set.blocking.members()])
+
+
+@documents.function
+async def read_archive(job: Job, document: int) -> None:
+    for page in (1, 2, 3):
+        await job.set.add(read_page, document, page)
+"""
+"""What jobs.md says in words: a synchronous job opens a set, and a member adds more members."""
 
 
 async def run_blocks(*blocks: str, names: dict[str, Any] | None = None) -> dict[str, Any]:
@@ -87,12 +106,6 @@ async def run_shell(commands: str, folder: Path, **variables: str) -> str:
     output, _ = await process.communicate()
     assert process.returncode == 0
     return output.decode()
-
-
-async def test_the_first_queue(valkey: Server, capsys: pytest.CaptureFixture[str]) -> None:
-    names = await run_blocks(FIRST.replace("embedded:./data", valkey.url))
-    await names["main"]()
-    assert capsys.readouterr().out.splitlines() == ["to ann, attempt 1: welcome", "to ben, attempt 1: your report"]
 
 
 async def test_a_job_is_retried_after_10_and_20_seconds() -> None:
@@ -189,8 +202,8 @@ async def test_the_first_job_function(valkey: Server, capsys: pytest.CaptureFixt
 
 
 async def test_the_job_sets_of_the_guide(valkey: Server, capsys: pytest.CaptureFixture[str]) -> None:
-    names = await run_blocks("\n".join(read_blocks("job-sets.md")[:3]).replace(URL, valkey.url))
-    await names["main"]()
+    first, *_, job_set, _ = read_blocks("jobs.md")
+    names = await run_blocks(first.replace(URL, valkey.url), "from redbroker import Job", job_set, NESTED_SETS)
     async with names["app"].test() as t:
         await names["split"].send(8, page_count=2)
         await t.settle()

@@ -52,7 +52,7 @@ def examples_of(name: str) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("name", [PAGE.name, "jobs.md", "job-sets.md", "schemas.md", "services.md"])
+@pytest.mark.parametrize("name", [PAGE.name, "jobs.md", "schemas.md", "services.md"])
 async def test_the_examples_of_the_page_run(valkey: Server, name: str) -> None:
     blocks = examples_of(name)
     assert len(blocks) >= 4

@@ -34,7 +34,7 @@ async def test_redrives_finish_the_document_of_the_guide(valkey: Server) -> None
     documents = app.queue("documents", retry=Retry(on=()), on_failure=lambda *args: errors.append(str(args[2])))
     pages = app.queue("pages", retry=Retry(on=()))
     names = {"documents": documents, "Job": Job, "print": lambda *words: published.append(words)}
-    exec(read_blocks("job-sets.md")[-1], names)
+    exec(read_blocks("jobs.md")[-1], names)
     may_read = asyncio.Event()
     added_ids = []
 
