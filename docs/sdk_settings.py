@@ -87,7 +87,8 @@ def page() -> str:
         "a `Connection`, pass these settings to the `Connection`.",
         list_by_subject(Settings),
         "## Rules of the cluster",
-        "Set these [rules](settings.md#rules-of-the-cluster) for [the whole cluster](../guides/workers.md#rules-of-the-cluster). A keyword\n"
+        "Set these [rules](settings.md#rules-of-the-cluster) for "
+        "[the whole cluster](../guides/workers.md#rules-of-the-cluster). A keyword\n"
         "applies only while the cluster has no value. But with `auto_create_topics=False`, a client creates no topic\n"
         "when it first uses one, even if the cluster allows it.",
         list_by_subject(ClusterRules),
