@@ -18,7 +18,7 @@ COMMANDS = {
     "dev": "Run a broker with embedded storage: no Redis is needed. A second one on the same folder joins the first.",
     "worker": "Run a worker until SIGTERM or Ctrl-C. It finishes the requests it has, then exits.",
     "voter": "Run a voter until SIGTERM or Ctrl-C.",
-    "cluster": "Set the rules of the cluster. Create and change a cluster with voters.",
+    "cluster": "Set the rules of the cluster, or delete a prefix. Create and change a cluster with voters.",
     "run": "Run the handlers, jobs and streams of your app until SIGTERM or Ctrl-C.",
     "check": "Check whether a deploy of your app would break a reader of its topics and queues. It changes nothing.",
     "asyncapi": "Print the AsyncAPI 3 document of your app as JSON. It needs no connection.",

@@ -1,7 +1,7 @@
 """`redbroker cluster`: creates, shows and changes a cluster whose masters are selected by voters.
 
 `init` names the voters. All other commands find them by `--storage redis+voters://…`, and need no worker. `config`
-(config.py) works with every storage.
+(config.py) and `delete-prefix` (delete_prefix.py) work with every storage.
 """
 
 import re
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.cli import adopt, config
+from redbroker.cli import adopt, config, delete_prefix
 from redbroker.cli.output import make_console, print_json, watch
 from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import DryRunOption, EveryOption, Format, FormatOption, StorageOption, WatchOption, log_change
@@ -19,9 +19,13 @@ from redbroker.features.quorum.health import assess_health
 if TYPE_CHECKING:
     from redbroker.features.quorum.rules.state import QuorumState
 
-app = typer.Typer(no_args_is_help=True, help="Set the rules of the cluster. Create and change a cluster with voters.")
+app = typer.Typer(
+    no_args_is_help=True,
+    help="Set the rules of the cluster, or delete a prefix. Create and change a cluster with voters.",
+)
 app.command("adopt")(adopt.command)
 app.command("config")(config.configure_cluster)
+app.command("delete-prefix")(delete_prefix.command)
 
 REDIS_PORT = 6379
 VOTER_PORT = 6400

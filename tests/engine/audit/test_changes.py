@@ -51,6 +51,7 @@ IN_OTHER_TESTS = {
     "group rerun",  # tests/admin/dead_letters/test_reruns.py
     "group resend-skipped",  # tests/admin/skipped_events/test_resending.py
     "topic erase",  # tests/cli/test_erase.py
+    "cluster delete-prefix",  # it leaves no note, because it deletes the audit log, too
     "queue delete", "queue empty",  # tests/admin/test_effects.py
     "queue pause", "queue resume", "queue run",  # tests/features/jobs/admin/test_queues.py
     "cluster pause-failover", "cluster resume-failover",  # tests/features/quorum/test_failover_pause.py
