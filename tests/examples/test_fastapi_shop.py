@@ -260,8 +260,8 @@ def place_orders_and_find_dead_letter(shop: Shop) -> None:
     wait_until(lambda: len(shop.mails) == 11, WAIT_S)
     shop.follow("redbroker group describe billing", section=FIRST_SECTIONS)
     shop.follow("redbroker group give-up billing orders:2:1 --yes")
-    assert re.search(r"0:0 .* billing .* KeyError: 'IT'", shop.run("redbroker dlq list billing.dlq"))
-    assert re.search(r"raised at +shop\.py:\d+ in bill", shop.run("redbroker dlq show billing.dlq 0:0"))
+    assert re.search(r"2:0 .* billing .* KeyError: 'IT'", shop.run("redbroker dlq list billing.dlq"))
+    assert re.search(r"raised at +shop\.py:\d+ in bill", shop.run("redbroker dlq show billing.dlq 2:0"))
 
 
 def crash_redis(shop: Shop) -> None:

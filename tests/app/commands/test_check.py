@@ -179,7 +179,8 @@ def test_a_sender_is_compared_with_a_stopped_group_until_that_is_deleted(service
     for line in shown_lines:
         assert line in output
     assert "1. Deploy billing so that it accepts both forms. For a rename in a model or a dataclass, use" in output
-    assert 'pydantic\'s Field(validation_alias=AliasChoices("cents", "amount"))\n    2. Deploy this app.' in output
+    assert 'pydantic\'s Field(validation_alias=AliasChoices("cents", "amount"))' in output
+    assert "    2. Deploy this app." in output
     assert 'Example: {"amount": ' in output
     renamed_default = write_sender(CENTS, currency.replace("currency", "unit"))
     assert "Placed.currency" in services.require_break("shop", renamed_default)
