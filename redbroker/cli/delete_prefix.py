@@ -7,6 +7,7 @@ import typer
 
 from redbroker.admin.wording import join_names
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import DryRunOption, StorageOption, YesOption, confirm, print_note
@@ -39,7 +40,7 @@ def command(
     if not confirm(f"delete {place}, also its unhandled records: {_summarize(contents)}", yes=yes, dry_run=dry_run):
         return
     _run_with_prefix(settings, _delete)
-    print(f"deleted {place}: {_summarize(contents)}")
+    print(escape_controls(f"deleted {place}: {_summarize(contents)}"))
 
 
 def _run_with_prefix[T](settings: Settings, work: Callable[[Prefix], Awaitable[T]]) -> T:

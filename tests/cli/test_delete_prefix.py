@@ -1,6 +1,7 @@
 """`redbroker cluster delete-prefix`. The referee is the set of all keys of real servers, before and after."""
 
 import asyncio
+import contextlib
 import itertools
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 from redbroker import Admin, Producer, blocking
 from redbroker.admin import prefixes
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.cli import delete_prefix
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
 from tests.support.clusters import Cluster
@@ -43,6 +45,10 @@ FOREIGN_KEYS = (
 
 def list_keys(*servers: Server) -> set[bytes]:
     return {key for server in servers for key in server.command("KEYS", "*")}
+
+
+def wait_for_listeners(server: Server, count: int) -> None:
+    asyncio.run(until(lambda: server.command("PUBSUB", "SHARDNUMSUB", "pr-1:{meta}:changes")[1] == count))
 
 
 async def fill(url: str, prefix: str) -> None:
@@ -101,23 +107,20 @@ def test_a_pattern_or_an_empty_name_is_refused(storage: Server, name: str) -> No
 
 
 def test_it_refuses_while_a_worker_or_a_sender_uses_the_prefix(storage: Server) -> None:
-    def wait_for_listeners(count: int) -> None:
-        asyncio.run(until(lambda: storage.command("PUBSUB", "SHARDNUMSUB", "pr-1:{meta}:changes")[1] == count))
-
     asyncio.run(fill(storage.unix_url, "pr-1"))
     asyncio.run(fill(storage.unix_url, "pr-12"))
     with WorkerProcess(storage.unix_url, key_prefix="pr-1") as worker:
         worker.wait_ready()
-        wait_for_listeners(1)
+        wait_for_listeners(storage, 1)
         assert "is in use" in failure(1, *DELETE, "pr-1", "--yes")
         assert command(*DELETE, "pr-12", "--yes").code == 0
         worker.process.kill()
-    wait_for_listeners(0)
+    wait_for_listeners(storage, 0)
     with blocking.Producer(storage.unix_url, key_prefix="pr-1"):
-        wait_for_listeners(1)
+        wait_for_listeners(storage, 1)
         assert "is in use" in failure(1, *DELETE, "pr-1", "--yes")
     assert b"pr-1:{orders:0}:log" in list_keys(storage)
-    wait_for_listeners(0)
+    wait_for_listeners(storage, 0)
     assert command(*DELETE, "pr-1", "--yes").code == 0
     assert list_keys(storage) == set()
 
@@ -157,3 +160,20 @@ def test_each_interruption_is_repaired_by_the_next_run_which_names_the_bucket(
     assert objects
     assert all(path.exists() and str(path).startswith(named) for path in objects)
     assert "nothing to delete" in command(*DELETE, "pr-1", "--yes").out
+
+
+def test_it_stops_if_a_process_has_started_during_the_question(
+    storage: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asyncio.run(fill(storage.unix_url, "pr-1"))
+    with contextlib.ExitStack() as stack:
+
+        def start_and_confirm(*_: object, **__: object) -> bool:
+            stack.enter_context(blocking.Producer(storage.unix_url, key_prefix="pr-1"))
+            wait_for_listeners(storage, 1)
+            return True
+
+        monkeypatch.setattr(delete_prefix, "confirm", start_and_confirm)
+        before = list_keys(storage)
+        assert "is in use" in failure(1, *DELETE, "pr-1")
+        assert before <= list_keys(storage)

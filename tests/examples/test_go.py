@@ -93,6 +93,14 @@ class Shop:
             return sorted((row.order_id, row.customer) for row in db.execute(PAYMENTS.select()))
 
 
+@pytest.fixture
+def program(tmp_path: Path) -> Path:
+    """The compiled example."""
+    path = tmp_path / "payments"
+    subprocess.run([need("go"), "build", "-buildvcs=false", "-o", path], cwd=EXAMPLE, check=True)
+    return path
+
+
 @contextlib.contextmanager
 def running(program: Path, port: int) -> Iterator[None]:
     with subprocess.Popen([program, f"127.0.0.1:{port}"]) as process:
@@ -120,9 +128,7 @@ def test_the_page_shows_the_code_of_the_example() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # the first build compiles Go's standard library
-async def test_each_side_counts_a_duplicate_once(valkey: Server, tmp_path: Path) -> None:
-    program = tmp_path / "payments"
-    subprocess.run([need("go"), "build", "-buildvcs=false", "-o", program], cwd=EXAMPLE, check=True)
+async def test_each_side_counts_a_duplicate_once(program: Path, valkey: Server, tmp_path: Path) -> None:
     url = valkey.unix_url
     database = tmp_path / "shop.db"
     count = len(CUSTOMERS)
