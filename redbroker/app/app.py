@@ -540,8 +540,9 @@ class RedBroker(StreamSources):
 
         app.run(http="127.0.0.1:8080")
 
-        If a subscription fails, the app stops and raises its error. If you call this in another thread than the main
-        one, signals remain with the main thread. With DJANGO_SETTINGS_MODULE, it first sets up Django.
+        A record that fails does not stop the app. If another error stops it, this call raises that error. If you call
+        this in another thread than the main one, signals remain with the main thread. With DJANGO_SETTINGS_MODULE, it
+        first sets up Django.
 
         http     HOST:PORT for probes and metrics (docs/guides/services.md). Default: setting `app_http`. "": no port
         queues   run only the jobs of these queues. Default: all whose functions this process has imported
