@@ -596,6 +596,36 @@ def test_every_path_in_a_document_exists(path: Path) -> None:
     assert not [name for name in named if not (ROOT / name).exists()]
 
 
+RELEASES = re.findall(r"^## (\d+\.\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(), re.M)
+LIBRARIES = set(re.findall(r'^name = "(?!redbroker)(.+)"', (ROOT / "uv.lock").read_text(), re.M))
+VERSION = re.compile(r"(?:([a-z][\w-]*)[`|=\s]+)?(?<![\w.])v?(\d+(?:\.\d+)+)", re.IGNORECASE)
+"""A number with dots, and the word before it."""
+
+
+def find_releases(text: str) -> list[str]:
+    """Return the releases that a text names. A number such as 0.7 can be a figure, so it needs our name before it."""
+    found = []
+    for word, number in VERSION.findall(text):
+        name = word.lower()
+        is_full = number in RELEASES and name not in LIBRARIES
+        is_short = f"{number}.0" in RELEASES and name.startswith("redbroker")
+        if is_full or is_short:
+            found.append(number)
+    return found
+
+
+@for_each(DOCUMENTS)
+def test_no_document_names_an_earlier_release(path: Path) -> None:
+    assert not find_releases(path.read_text()), "describe the present; the steps of an update are in CHANGELOG.md"
+
+
+def test_the_rule_distinguishes_releases_from_other_numbers() -> None:
+    wrong = ["Version 0.12.0 ignores it.", "(0.7.0)", "Since v0.9.0.", "RedBroker\n0.11 has", "redbroker:0.10.0"]
+    right = ["0.7 s", "FastStream 0.7", "| aiokafka | 0.12.0 |", "10.12.0", "10.0.9.0", "0.8.0.1", "RedBroker 0.75"]
+    assert not [text for text in wrong if not find_releases(text)]
+    assert not [text for text in right if find_releases(text)]
+
+
 PASSWORD_IN_COMMAND = re.compile(
     r"-X sasl\.password|--from-literal=\S*(SECRET|PASSWORD)|--add-config SCRAM|--(requirepass|masterauth)"
     r"|(redis|valkey)-cli\b[^|`]* (-a|--pass|ACL SETUSER)\b|redis://\w*:[^@\s/]+@"
