@@ -329,9 +329,7 @@ def prepare_manual(teams: Teams, folder: Path) -> tuple[str, str, str]:
     address = teams.servers.addresses["sasl_ssl"]
     _, rest = page.replace("localhost:9094", address).split("## One cluster for many teams\n")
     section, _, _ = rest.partition("\n## ")
-    operator, _of_service, settings, team = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
-    login = "--user shop --password-file shop.password --ca-file tls.crt"
-    flags = f"redbroker --bootstrap-server {address} {login} topic list\n"
+    operator, _of_service, flags, settings, team = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     shutil.copy(teams.servers.authority.ca, folder / "tls.crt")
     (folder / "shop.password").write_text("shop-secret\n")
     (folder / "team.toml").write_text(settings)
