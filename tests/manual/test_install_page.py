@@ -32,7 +32,7 @@ def read_table(heading: str) -> list[list[str]]:
 
 
 def parse_requirement(requirement: str) -> tuple[str, str]:
-    """Return the name and the lowest version. Fail if there is an upper limit."""
+    """Return the name and the lowest version. Fail if there is an upper limit: the page says that there is none."""
     match = re.fullmatch(r"([\w-]+)(?:\[.*\])?>=([\w.]+)(?:;.*)?", requirement)
     assert match, requirement
     return match[1], match[2]

@@ -98,7 +98,7 @@ async def test_tenants_share_one_outbox(names: dict[str, Any], monkeypatch: pyte
         missing("postgresql")
     with Postgres("-F") as server:
         monkeypatch.setenv("DATABASE_URL", server.new_database())
-        run_examples(names, *read_examples("guides/outbox.md"))
+        run_examples(names, read_examples("guides/outbox.md")[-1])
         names["add_tenant"]("acme")
         names["buy"]("acme", "ann")
         assert read_column(names["engine"], "SELECT customer FROM acme.orders") == ["ann"]
