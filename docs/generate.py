@@ -8,7 +8,7 @@ from docs import commands, monitoring, sdk_reference, sdk_settings
 from docs.docstrings import page
 from docs.protocol import format_api_index, format_api_tables
 from redbroker.features.streams.plan import changes
-from redbroker.settings.config import Settings
+from redbroker.settings.config import NotGiven, Settings
 from redbroker.settings.kafka_configs.tables import RULES
 
 DOCS = Path(__file__).parent
@@ -70,7 +70,8 @@ def rows_of(names: Iterable[str]) -> list[str]:
     for name in names:
         field = Settings.model_fields[name]
         description = (field.description or "").replace("|", "\\|")
-        default = "" if field.default in (None, "", ()) else f"`{toml(field.default)}`"
+        has_default = field.default not in (None, "", ()) and not isinstance(field.default, NotGiven)
+        default = f"`{toml(field.default)}`" if has_default else ""
         rows.append(f"| `{name}` | {default} | {description} |")
     return ["| setting | default | |", "|---|---|---|", *rows, ""]
 
