@@ -182,7 +182,7 @@ LIBRDKAFKA_CONSUMER = replace(
 
 def cargo_program(at: Place, part: str) -> Path:
     """Return the newest program that Cargo has built from a file of tests."""
-    programs = [path for path in at.tree.glob(f"target/debug/deps/{part}-*") if not path.suffix]
+    programs = [path for path in at.tree.glob(f"target/debug/**/{part}-*") if not path.suffix]
     if not programs:
         raise NotReady(f"{part} is not built; fix: run `cargo test --no-run` in {at.tree}")
     return max(programs, key=lambda path: path.stat().st_mtime)
