@@ -12,8 +12,6 @@ WATCHED_S = 330
 REPLAYED_S = 25 * 60
 WAITS = ("Groups behind", "Longest wait of a record", "Longest stall or outage", "Oldest event in an outbox")
 """The large numbers that any incident may turn red. All others name a cause, so they must not blame a wrong one."""
-FAILED_SERVICE = ("Unhealthy", "Service processes down")
-"""The handler of mails has no retries. If it cannot send for two minutes, its service really fails."""
 
 
 class Shown(NamedTuple):
@@ -92,7 +90,6 @@ REDIS_DOWN = Incident(
         "Workers up": exactly(2, "text"),
     },
     never_green=("Masters that reject writes", "Fullest Redis master", "Longest wait of a record"),
-    consequences=FAILED_SERVICE,
 )
 INCIDENTS = [
     NONE,
@@ -109,7 +106,6 @@ INCIDENTS = [
             "Fullest Redis master": Shown("red", 0.9, 1.1),
             "Redis masters up": exactly(1, "green"),
         },
-        consequences=FAILED_SERVICE,
     ),
     Incident(
         "replica-lost",
@@ -119,7 +115,6 @@ INCIDENTS = [
         headline="Writes have stopped: Redis at .* lacks 1 replica",
         headline_within_s=30,
         numbers={"Redis masters up": exactly(1, "green")},
-        consequences=FAILED_SERVICE,
         has_replica=True,
     ),
     Incident(
@@ -130,7 +125,7 @@ INCIDENTS = [
         headline="Service billing keeps crashing",
         headline_within_s=120,
         numbers={"Redis masters up": exactly(1, "green")},
-        consequences=FAILED_SERVICE,
+        consequences=("Unhealthy", "Service processes down"),
         runs_alone=True,
     ),
     Incident(
