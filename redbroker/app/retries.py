@@ -50,9 +50,9 @@ class Retry:
                    that is the default. With False, it waits in a retry topic, and they overtake it. With True, records
                    without a key wait for each other even if the attempts are limited. Queues reject True
     outage_on      the exceptions that mean that something the function needs is away, also as the cause of another
-                   one. The record or job waits, holds up its key, and uses no attempt, unless most other calls
-                   succeed meanwhile. The database of an inbox or outbox needs no entry, except for a job that
-                   `attempts` and `on` would not retry
+                   one. The record or job waits, and uses no attempt, unless most other calls succeed meanwhile. A
+                   record holds up its key, and a job does not. The database of an inbox or outbox needs no entry,
+                   except for a job that `attempts` and `on` would not retry
 
     With `on=()`, no exception is retried. A job then runs again only if its process has died or it raises `TryAgain`.
     An argument that is out of range raises ValueError.
