@@ -10,14 +10,13 @@ from typing import NamedTuple, TextIO
 
 from redbroker.base.errors import UsageError
 from redbroker.base.units import format_count
+from redbroker.cli.csv_doubts import Doubts
 
 SEPARATORS = ",;\t|"
 SEPARATOR_LINE = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
 """The first line with which a file can name its separator for Excel."""
 UNDECODED_BYTE = re.compile("[\udc80-\udcff]")
 """What the error handler `surrogateescape` makes of a byte that is not UTF-8."""
-NUMBER_OR_DATE = re.compile(r"[-+]?\d[\d.,:/ -]*")
-THOUSANDS_OR_FRACTION = re.compile(r"[-+]?[1-9]\d{0,2}\.\d{3}")
 TEXT_CHARS_MAX = 64 << 20
 """The longest line or cell: larger than a record. It bounds the memory if a quote is never closed."""
 HEAD_LINES = 100
@@ -42,13 +41,12 @@ class CsvTable:
     """A file with a header that has `key_column`. `read_rows` can be called more than once. Raises `UsageError`.
 
     `file` must be seekable, and open with `newline=""` and `errors="surrogateescape"`. The attribute `key_name` is the
-    key's column as the file spells it.
+    key's column as the file spells it. With `refuses_doubts`, a file that has two readings is an error.
     """
 
-    def __init__(self, file: TextIO, key_column: str) -> None:
+    def __init__(self, file: TextIO, key_column: str, *, refuses_doubts: bool = True) -> None:
         self._file = file
         self._has_warned_of_spaces = False
-        self._has_warned_of_point = False
         csv.field_size_limit(TEXT_CHARS_MAX)
         head = list(islice(_read_lines(file), HEAD_LINES))
         self._header = _find_header(head, key_column)
@@ -62,11 +60,7 @@ class CsvTable:
         if other_names:
             spellings = _format_names([self.key_name, *other_names])
             raise UsageError(f"line {line_number} has the columns {spellings}; fix: spell --key as one of them")
-        if NUMBER_OR_DATE.fullmatch(self.key_name):
-            raise UsageError(
-                f"{self.key_name!r} in line {line_number} looks like a value, and that row would be lost; fix: add a"
-                " header that names the columns with words, and pass one of them as --key"
-            )
+        self._doubts = Doubts(line_number, names, separator) if refuses_doubts else None
 
     def describe_header(self) -> str:
         """Return a note that says where the records begin. A row of words can look like a header."""
@@ -91,7 +85,12 @@ class CsvTable:
                     row[""] = cells[column]
             if len(filled_unnamed_columns) > 1:
                 raise UsageError(f"line {line_number} fills a second column without a name; fix: name it in the header")
+            if self._doubts is not None:
+                self._doubts.check_row(line_number, cells)
             yield line_number, row
+        if self._doubts is not None:
+            self._doubts.check_end()
+            self._doubts = None  # the file does not change, so later reads are faster
 
     def _split_rows(self) -> Iterator[tuple[int, list[str]]]:
         """Yield the first line and the cells of each row below the header that is not blank. Raises `UsageError`."""
@@ -109,7 +108,6 @@ class CsvTable:
             for cells in rows:
                 if "".join(cells).strip():
                     self._warn_of_spaces(line_number, cells, "".join(row_lines))
-                    self._warn_of_point(line_number, cells)
                     yield line_number, cells
                 line_number += len(row_lines)
                 row_lines.clear()
@@ -153,20 +151,6 @@ class CsvTable:
                     file=sys.stderr,
                 )
                 self._has_warned_of_spaces = True
-                return
-
-    def _warn_of_point(self, line_number: int, cells: list[str]) -> None:
-        """Warn once of a cell such as 1.000. Spreadsheets write semicolons where the comma is the decimal sign."""
-        if self._has_warned_of_point or self._header.separator != ";":
-            return
-        for cell in map(str.strip, cells):
-            if THOUSANDS_OR_FRACTION.fullmatch(cell):
-                print(
-                    f"warning: line {line_number} has {cell!r}, which a handler reads as the number {float(cell):g}."
-                    f" If it means {cell.replace('.', '')}, save the file without separators of thousands.",
-                    file=sys.stderr,
-                )
-                self._has_warned_of_point = True
                 return
 
 

@@ -96,7 +96,8 @@ def command(
     ] = None,
     acks: Annotated[str, typer.Option("--acks", help="all or 1.")] = "all",
     unchecked: Annotated[
-        bool, typer.Option("--unchecked", help="Also send records that a running group cannot decode.")
+        bool,
+        typer.Option("--unchecked", help="Also send records that a running group cannot decode, and ambiguous CSV."),
     ] = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
@@ -152,7 +153,7 @@ def command(
 
         with TemporaryFile("w+", encoding="utf-8", errors="surrogateescape", newline="") as copy:
             await copy_as_utf8(descriptor, copy, input_encoding)
-            table = CsvTable(copy, key_column)
+            table = CsvTable(copy, key_column, refuses_doubts=not unchecked)
             print(table.describe_header(), file=sys.stderr)
             return await produce(CsvInput(table, headers, partition), total=None, unit="records")
 

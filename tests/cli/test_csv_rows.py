@@ -17,13 +17,14 @@ TABLE = 'faa~name~alt$04G~"Zürich, ""Kloten""; CH"~007$JFK~"New\nYork"~$'
 """`~` stands for the separator, and `$` for the end of a row."""
 
 
-def open_table(content: str | bytes, key_column: str = "faa") -> CsvTable:
+def open_table(content: str | bytes, key_column: str = "faa", *, refuses_doubts: bool = True) -> CsvTable:
     encoded = content.encode() if isinstance(content, str) else content
-    return CsvTable(io.TextIOWrapper(io.BytesIO(encoded), "utf-8", "surrogateescape", newline=""), key_column)
+    file = io.TextIOWrapper(io.BytesIO(encoded), "utf-8", "surrogateescape", newline="")
+    return CsvTable(file, key_column, refuses_doubts=refuses_doubts)
 
 
-def read(content: str | bytes) -> list[dict[str, str]]:
-    return [cells for _, cells in open_table(content).read_rows()]
+def read(content: str | bytes, *, refuses_doubts: bool = True) -> list[dict[str, str]]:
+    return [cells for _, cells in open_table(content, refuses_doubts=refuses_doubts).read_rows()]
 
 
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
@@ -61,7 +62,7 @@ def test_the_first_line_can_name_the_separator(first_line: str, separator: str) 
 def test_the_key_decides_between_separators() -> None:
     assert read("faa;lat, lon, alt\nZRH;1,2,3\n") == [{"faa": "ZRH", "lat, lon, alt": "1,2,3"}]
     assert read("sep=;\na,faa,b;faa\n1,2,3;4\n") == [{"a,faa,b": "1,2,3", "faa": "4"}]
-    assert read("faa\na;b\nfaa\n") == [{"faa": "a;b"}, {"faa": "faa"}]
+    assert read("faa\na;b\nfaa\n", refuses_doubts=False) == [{"faa": "a;b"}, {"faa": "faa"}]
 
 
 def test_the_key_may_have_another_case() -> None:
@@ -85,12 +86,23 @@ def test_an_unnamed_last_column_is_stored_where_it_is_filled() -> None:
     [
         "faa,count\nZRH,1\nfaa,2\n",
         ",faa,count\n0,faa,2\n",
-        "faa,tags\nZRH,a|faa|b|c\nJFK,d\n",
+        "faa,DE\nZRH,CH\nMUC,DE\n",
         "faa,2029,2030\nZRH,1,2\n",
+        "faa,2030-01-02T10:00:00Z\nZRH,2030-01-03T10:00:00Z\n",
+        "faa,ann@example.com\nZRH,bob@example.com\n",
     ],
 )
-def test_a_first_row_with_the_key_stays_the_header(content: str) -> None:
-    assert read(content) == list(csv.DictReader(io.StringIO(content)))
+def test_a_header_that_may_be_a_row_is_rejected_unless_the_user_confirms_it(content: str) -> None:
+    with pytest.raises(UsageError, match=r"line 1 may be a row, .* would be lost: .*; fix: add a .*--unchecked"):
+        read(content)
+    assert read(content, refuses_doubts=False) == list(csv.DictReader(io.StringIO(content)))
+
+
+@pytest.mark.parametrize(
+    "content", ["faa,tags\nZRH,a|faa|b|c\nJFK,d\n", "faa,q1,2nd,24h\nZRH,faa,q1,2\n", ",faa\n,ZRH\n"]
+)
+def test_a_header_of_words_needs_no_confirmation(content: str) -> None:
+    assert read(content)[0]["faa"] == "ZRH"
 
 
 @pytest.mark.parametrize(
@@ -98,7 +110,8 @@ def test_a_first_row_with_the_key_stays_the_header(content: str) -> None:
     [
         ("id", "line 1 has no column 'id', but '1', 'tea'; fix: if these are values, add a first line"),
         ("cups", "line 1 has no column 'cups'"),
-        ("1", "'1' in line 1 looks like a value, and that row would be lost"),
+        ("1", "line 1 may be a row, .* '1' looks like a value"),
+        ("tea", "line 1 may be a row, .* '1' looks like a value"),
     ],
 )
 def test_a_file_without_a_header_is_rejected(key_column: str, reason: str) -> None:
@@ -116,13 +129,36 @@ def test_spaces_that_may_be_text_are_kept(capsys: pytest.CaptureFixture[str]) ->
     assert warning.startswith("warning: line 2 has spaces around ' a'")
 
 
-def test_a_point_that_may_separate_thousands_causes_one_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    read("faa,count\nZRH,1.500\nJFK,1.000\n")
-    read("faa;count\nA;1.0\nB;0.125\nC;1234.500\nD;04.01.2027\nE;10.100.100.100\n")
+@pytest.mark.parametrize(
+    "content",
+    [
+        "faa;count\nZRH;1.000\nJFK;12\n",
+        "faa;count;lat\nZRH;1.000;47.4\n",
+        "faa;count\nZRH;1.000\nJFK;1.250.000\n",
+        "faa\tcount\tfee\nZRH\t1.000\t7\nJFK\t3\t19,90\n",
+        'faa,count\nZRH,1.000\nJFK,"1.250,5"\n',
+    ],
+)
+def test_a_point_that_may_separate_thousands_is_rejected(content: str) -> None:
+    with pytest.raises(UsageError, match=r"line 2 has '1.000', .* the number 1; fix: if it means 1000, .*--unchecked"):
+        read(content)
+    assert read(content, refuses_doubts=False)[0]["count"] == "1.000"
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "faa,count\nZRH,1.000\nJFK,1.500\n",
+        'faa,count,name\nZRH,1.000,"Zurich, CH"\n',
+        "faa\tcount\nZRH\t1.000\n",
+        "faa;count\nZRH;1.000\nJFK;0.125\n",
+        "faa;count\nZRH;1.000\nJFK;1.5\n",
+        "faa;count;day;host\nZRH;1234.500;04.01.2027;10.100.100.100\n",
+    ],
+)
+def test_a_point_that_is_the_decimal_sign_is_accepted(content: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert read(content)
     assert capsys.readouterr().err == ""
-    assert [row["count"] for row in read("faa;count\nZRH;1.000\nJFK;1.250\n")] == ["1.000", "1.250"]
-    [warning] = capsys.readouterr().err.splitlines()
-    assert warning.startswith("warning: line 2 has '1.000', which a handler reads as the number 1. If it means 1000,")
 
 
 @pytest.mark.parametrize(

@@ -280,6 +280,16 @@ def test_a_wrong_last_row_in_a_pipe_sends_nothing(last_row: str, reason: str) ->
     assert [json.loads(line) for line in command("consume", "rows").lines] == rows
 
 
+@pytest.mark.parametrize("table", ["id;count\na;1.000\n", "id;2030\na;1.000\n"])
+def test_ambiguous_csv_is_sent_only_unchecked(tmp_path: Path, table: str) -> None:
+    (tmp_path / "rows.csv").write_text(table)
+    words = ("produce", "rows", "--csv", "--key", "id", "--file", str(tmp_path / "rows.csv"))
+    assert "--unchecked" in command(*words).err
+    assert as_json("topic", "list") == []
+    assert command(*words, "--unchecked").code == 0
+    assert [list(json.loads(line).values()) for line in command("consume", "rows").lines] == [["a", "1.000"]]
+
+
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
