@@ -5,7 +5,8 @@ A duplicate can wait for longer than `keep`: behind a failed record of its key, 
     a row is deleted `interval` after its end ──► so its duplicate, if that is not handled, is older than `interval`
     before that, the rows of all unhandled records that are so old get a new `keep`
 
-Only those rows are renewed, so a key that waits for months does not let the inbox grow.
+Only those rows are renewed, so a key that waits for months does not let the inbox grow. For the rows of other
+services, see `inbox_holds.py`.
 
 After a restore, the commits are ahead of the database until the group has returned. Nothing is deleted meanwhile.
 
@@ -29,6 +30,7 @@ from redbroker.engine.rules.group_position import GroupPosition
 from redbroker.engine.rules.ranges import Range, subtract_ranges
 from redbroker.features.outbox.database import Database, Statements, describe_error
 from redbroker.features.outbox.group_return import load_commits
+from redbroker.features.outbox.inbox_holds import advance_hold, list_readers
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 
 if TYPE_CHECKING:
@@ -121,7 +123,8 @@ class InboxCleaner:
 
     async def _delete_rows(self, cutoff_ms: int) -> None:
         for table in TABLES:
-            while len(await self._statements.run(EXPIRE + table, cutoff_ms, cutoff_ms)) == ROWS_MAX:
+            end_ms = await advance_hold(self._statements, table, list_readers(self._declared), cutoff_ms)
+            while len(await self._statements.run(EXPIRE + table, end_ms, end_ms)) == ROWS_MAX:
                 pass  # there may be more
 
     async def _renew_rows(self, now_ms: int) -> bool:

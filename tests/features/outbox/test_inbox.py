@@ -601,7 +601,8 @@ async def test_only_is_new_uses_the_inbox_of_a_tenant_and_both_expire(valkey: Se
         if "redbroker_inbox" in sql:
             cursor.execute("SET LOCAL search_path = acme")
 
-    list_rows = "SELECT 'public' FROM public.redbroker_inbox UNION ALL SELECT 'acme' FROM acme.redbroker_inbox"
+    list_rows = """SELECT 'public' FROM public.redbroker_inbox WHERE length(id) = 32
+        UNION ALL SELECT 'acme' FROM acme.redbroker_inbox WHERE length(id) = 32"""
 
     @app.topic("orders").subscribe(group="billing", inbox=inbox)
     def bill(value: bytes, ctx: Context) -> None:

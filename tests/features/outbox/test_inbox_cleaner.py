@@ -38,7 +38,7 @@ def database(tmp_path: Path) -> Iterator[sa.Engine]:
 
 def count_rows(database: sa.Engine) -> int:
     with database.connect() as db:
-        return db.exec_driver_sql("SELECT count(*) FROM redbroker_inbox").scalar_one()
+        return db.exec_driver_sql("SELECT count(*) FROM redbroker_inbox WHERE id NOT LIKE 'service:%'").scalar_one()
 
 
 class Billing:
