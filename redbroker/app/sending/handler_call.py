@@ -111,17 +111,15 @@ class InboxCounts(Protocol):
     sends_ended: int
 
 
-class ThreadSender(Protocol):
-    """The part of `Sender` that a `StartedThread` uses."""
-
-    def report_thread_send(self, thread_name: str) -> None: ...
-
-
 class StartedThread(NamedTuple):
-    """A thread that a call with a transaction has started, and the apps through which it has sent outside of that."""
+    """A thread that a call with a transaction has started. `outbox_sends` are those of that call.
+
+    Each of `reports` stands for something that the thread has done outside of the transaction, and takes its name.
+    """
 
     thread: threading.Thread
-    senders: set[ThreadSender]
+    outbox_sends: OutboxSends | None
+    reports: set[Callable[[str], None]]
 
 
 class HandlerCall:
@@ -271,23 +269,23 @@ class HandlerCall:
             if inspect.getcoroutinestate(send) == inspect.CORO_CREATED:
                 send.close()
         if self.started_threads:
-            self._report_thread_sends(self.started_threads)
+            self._report_threads(self.started_threads)
 
-    def _report_thread_sends(self, started_threads: list[StartedThread]) -> None:
-        """Report the sends of the threads that have begun and ended within this call, and so have worked for it."""
+    def _report_threads(self, started_threads: list[StartedThread]) -> None:
+        """Report the sends and writes of threads that have begun and ended within this call, and so worked for it."""
         self.started_threads = None
-        for thread, senders in started_threads:
+        for thread, _, reports in started_threads:
             if not thread.is_alive():
-                for sender in senders:
-                    sender.report_thread_send(thread.name)
+                for report in reports:
+                    report(thread.name)
 
 
 CURRENT_CALL: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)
 """The call of a handler to which the running code belongs, if there is one."""
 IS_POOL_WORK = ContextVar("redbroker_is_pool_work", default=False)
 """Whether the running code has got its call from a thread pool."""
-THREAD_SENDERS: ContextVar[set[ThreadSender] | None] = ContextVar("redbroker_thread_senders", default=None)
-"""In a `StartedThread`: its `senders`."""
+STARTED_THREAD: ContextVar[StartedThread | None] = ContextVar("redbroker_started_thread", default=None)
+"""The running thread, if a call with a transaction has started it without a `context=`."""
 
 
 async def _send_after_transaction[T](send: Callable[[], Coroutine[Any, Any, T]]) -> T:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
-from redbroker.app.sending.handler_call import CURRENT_CALL, THREAD_SENDERS, OutboxSends, StoredSend, can_give_up_send
+from redbroker.app.sending.handler_call import CURRENT_CALL, STARTED_THREAD, OutboxSends, StoredSend, can_give_up_send
 from redbroker.app.sending.pending_calls import FIX as AWAIT_FIX
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.durations import Duration, StartTime, parse_event_start
@@ -49,6 +49,10 @@ SENDER_NUMBERS = itertools.count()
 THREAD_FIX = (
     "Use a ThreadPoolExecutor, or threading.Thread(…, context=contextvars.copy_context()). To send outside of the"
     " transaction on purpose, pass context=contextvars.Context()."
+)
+THREAD_WRITE_FIX = (
+    "Return the result to the handler, and write it there with ctx.db. To write outside of the transaction on purpose,"
+    " pass context=contextvars.Context()."
 )
 
 
@@ -268,9 +272,9 @@ class Sender:
 
     def note_thread_send(self) -> None:
         """Note a send if its thread was started by a call, but does not belong to it: see `thread_pools.py`."""
-        senders = THREAD_SENDERS.get()
-        if senders is not None and CURRENT_CALL.get() is None:
-            senders.add(self)
+        started = STARTED_THREAD.get()
+        if started is not None and CURRENT_CALL.get() is None:
+            started.reports.add(self.report_thread_send)
 
     def report_thread_send(self, thread_name: str) -> None:
         """Report that a thread of the current call has sent, if the call's transaction could have had that send."""
@@ -280,13 +284,23 @@ class Sender:
             "a threading.Thread of a handler sends outside of its transaction (exactly_once=True or inbox=), so each"
             " attempt sends again"
         )
-        error = RuntimeError(f"{thread_name}: {reason}. Fix: {THREAD_FIX}")
+        self._report_thread(thread_name, "send of a thread", reason, THREAD_FIX)
+
+    def report_thread_write(self, thread_name: str) -> None:
+        """Report that a thread of a call with `inbox=` has written to its database, beside its transaction."""
+        reason = (
+            "a threading.Thread of a handler writes outside of its transaction (inbox=), so each attempt writes again"
+        )
+        self._report_thread(thread_name, "write of a thread", reason, THREAD_WRITE_FIX)
+
+    def _report_thread(self, thread_name: str, cause: str, reason: str, fix: str) -> None:
+        error = RuntimeError(f"{thread_name}: {reason}. Fix: {fix}")
         self.troubles.note(
-            TroubleKey(Owner(), "send of a thread"),
+            TroubleKey(Owner(), cause),
             "failing",
             Line(log, logging.ERROR, "%s", error),
             reason=reason,
-            remedy=THREAD_FIX,
+            remedy=fix,
             waited_s=LASTING_S,  # it is listed at once
             ends_in_s=SKIPPED_S,
         )

@@ -5,8 +5,8 @@ the whole process, which also covers `map`, and `run_in_executor` in each event 
 variables: the program and its libraries may keep state in those of a pool's thread.
 
 A `threading.Thread` belongs to no call. One that a call starts may work for others at once, and their sends must not be
-rolled back with that call. Only its end shows whose it was: if it has sent and ended within a call with a transaction,
-that is reported as an error.
+rolled back with that call. Only its end shows whose it was: if it has sent or written, and has ended within a call
+with a transaction, that is reported as an error.
 """
 
 import contextvars
@@ -18,7 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from typing import Any
 
-from redbroker.app.sending.handler_call import CURRENT_CALL, IS_POOL_WORK, THREAD_SENDERS, StartedThread
+from redbroker.app.sending.handler_call import CURRENT_CALL, IS_POOL_WORK, STARTED_THREAD, StartedThread
 from redbroker.base.python_internals import preset_thread_variable
 
 OWN_PREFIX = "redbroker_"
@@ -58,8 +58,8 @@ def watch_started_threads() -> None:
     def start_in_call(thread: threading.Thread) -> None:
         call = CURRENT_CALL.get()
         if call is not None and call.has_transaction and not call.has_ended:
-            started = StartedThread(thread, senders=set())
-            preset_thread_variable(thread, THREAD_SENDERS, started.senders)
+            started = StartedThread(thread, call.outbox_sends, reports=set())
+            preset_thread_variable(thread, STARTED_THREAD, started)
             if call.started_threads is None:
                 call.started_threads = []
             call.started_threads.append(started)

@@ -2,11 +2,14 @@
 
 The adapters of Django and SQLAlchemy refuse such a write on the inbox's own engine or alias. Another engine or alias
 is left alone: it leads to another database, or is meant to have transactions of its own.
+
+A `threading.Thread` may work for others, so its write is only reported, when it has ended: see `thread_pools.py`.
 """
 
 import re
+from collections.abc import Callable
 
-from redbroker.app.sending.handler_call import CURRENT_CALL, IS_POOL_WORK
+from redbroker.app.sending.handler_call import CURRENT_CALL, IS_POOL_WORK, STARTED_THREAD
 from redbroker.features.outbox.transaction_sends import TransactionSends
 
 WRITE = re.compile(
@@ -35,6 +38,15 @@ def find_handler_connection() -> object | None:
     if call.has_ended and not (call.has_failed and IS_POOL_WORK.get()):
         return None
     return call.outbox_sends.connection.unwrapped
+
+
+def note_thread_write(is_beside: Callable[[object], bool]) -> None:
+    """Note a write if a handler with `inbox=` has started this thread, and `is_beside` is true for its connection."""
+    started = STARTED_THREAD.get()
+    if started is None or not isinstance(started.outbox_sends, TransactionSends) or CURRENT_CALL.get() is not None:
+        return
+    if is_beside(started.outbox_sends.connection.unwrapped):
+        started.reports.add(started.outbox_sends.sender.report_thread_write)
 
 
 def refuse_write(message: str) -> None:

@@ -1,6 +1,7 @@
 """Code under a handler with `inbox=` cannot write beside its transaction. However often it fails, a row exists once."""
 
 import asyncio
+import contextlib
 import contextvars
 import threading
 from collections.abc import Callable
@@ -197,3 +198,56 @@ def test_a_write_is_recognised_by_its_text() -> None:
     assert is_write("WITH gone AS (DELETE FROM orders RETURNING *) SELECT * FROM gone")
     assert not is_write("WITH updates AS (SELECT 1) SELECT * FROM updates FOR UPDATE")
     assert not is_write("SELECT 'INSERT INTO orders' /* UPDATE */")
+
+
+@pytest.mark.parametrize("case", ["write", "read", "second engine", "outlives the call"])
+async def test_a_write_of_a_joined_thread_is_an_error(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture, case: str
+) -> None:
+    thread_engine = sa.create_engine(engine.url, poolclass=sa.NullPool) if case == "second engine" else engine
+    has_run = threading.Event()
+    may_end = threading.Event()
+
+    def work() -> None:
+        commit(thread_engine, INVOICES if case == "read" else BILL)
+        has_run.set()
+        may_end.wait()
+
+    def bill(order: bytes) -> None:
+        thread = threading.Thread(target=work)
+        thread.start()
+        has_run.wait()
+        if case != "outlives the call":
+            may_end.set()
+            thread.join()
+
+    try:
+        with pytest.raises(RuntimeError, match="writes outside") if case == "write" else contextlib.nullcontext():
+            assert not await list_errors(engine, bill)
+    finally:
+        may_end.set()
+    assert ("ctx.db" in caplog.text) == (case == "write")
+
+
+def test_with_django_a_write_of_a_joined_thread_is_an_error(url: sa.URL, engine: sa.Engine) -> None:
+    program = f"""
+        import threading
+
+        logging.disable()
+        app = RedBroker()
+
+        @app.topic("orders", value=str).subscribe(group="g", inbox=app.inbox("default"))
+        def bill(sql):
+            thread = threading.Thread(target=lambda: connection.cursor().execute(sql))
+            thread.start()
+            thread.join()
+
+        for sql in ({INVOICES!r}, {BILL!r}):
+            try:
+                with app.test() as t:
+                    t.send("orders", sql)
+                print("passed")
+            except RuntimeError as error:
+                print("ctx.db" in str(error))
+    """
+    assert run_django(url, program).split() == ["passed", "True"]

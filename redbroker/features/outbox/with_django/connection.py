@@ -11,7 +11,7 @@ from redbroker.app.calls.django_connections import is_in_test_case
 from redbroker.features.outbox.connection import Execute, Rows, SqlConnection
 from redbroker.features.outbox.dialects import execute
 from redbroker.features.outbox.drivers import count_with_cursor, read_cursor
-from redbroker.features.outbox.other_writes import find_handler_connection, is_write, refuse_write
+from redbroker.features.outbox.other_writes import find_handler_connection, is_write, note_thread_write, refuse_write
 from redbroker.features.outbox.own_transactions import run_between_begin_and_commit
 
 UNDOCUMENTED = ("needs_rollback", "execute_wrappers", "queries_logged", "wrap_database_errors")
@@ -136,7 +136,11 @@ def prepare_connection(db: BaseDatabaseWrapper) -> None:
 
 def _refuse_write_beside_handler(run: Callable[..., Any], sql: str, arguments: Any, many: bool, context: Any) -> Any:
     db = context["connection"]
-    handler_db = find_handler_connection()
-    if handler_db is not db and getattr(handler_db, "alias", None) == db.alias and is_write(sql):
+
+    def writes_beside(handler_db: object) -> bool:
+        return handler_db is not db and getattr(handler_db, "alias", None) == db.alias and is_write(sql)
+
+    if writes_beside(find_handler_connection()):
         refuse_write(BESIDE_HANDLER)
+    note_thread_write(writes_beside)
     return run(sql, arguments, many, context)

@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy import Connection, Dialect, NestedTransaction, Transaction, event
 
 from redbroker.features.outbox.drivers import count_with_cursor
-from redbroker.features.outbox.other_writes import find_handler_connection, is_write, refuse_write
+from redbroker.features.outbox.other_writes import find_handler_connection, is_write, note_thread_write, refuse_write
 
 WRITES = "_redbroker_writes"
 """An attribute that we add to a `Connection`. Its `info` would return to the pool."""
@@ -99,8 +99,9 @@ def check_statement(_cursor: object, sql: str, *arguments_and_context: Any) -> N
         look(sql)
     if not is_write(sql):
         return
-    if _is_beside_handler(connection):
+    if _is_beside(connection, find_handler_connection()):
         refuse_write(BESIDE_HANDLER)
+    note_thread_write(lambda handler_connection: _is_beside(connection, handler_connection))
     writes = track_writes(connection)
     if writes.before_write is not None:
         writes.before_write()
@@ -118,7 +119,7 @@ def _check_commit(transaction: Transaction) -> None:
         track_writes(connection).end_savepoint()
     if transaction is not connection.get_transaction():  # a savepoint, or it has ended
         return
-    if _is_beside_handler(connection) and _has_changed_tables(connection):
+    if _is_beside(connection, find_handler_connection()) and _has_changed_tables(connection):
         try:
             refuse_write(BESIDE_HANDLER)
         except RuntimeError:
@@ -147,9 +148,8 @@ def _end_writes(connection: Connection) -> None:
         writes.event_topic = None
 
 
-def _is_beside_handler(connection: Connection) -> bool:
-    """Return whether a handler with `inbox=` runs on another connection of this engine, or of a copy of it."""
-    handler_connection = find_handler_connection()
+def _is_beside(connection: Connection, handler_connection: object) -> bool:
+    """Return whether a handler with `inbox=` has another connection of this engine, or of a copy of it."""
     if handler_connection is connection or not isinstance(handler_connection, Connection):
         return False
     return handler_connection.dialect is connection.dialect
