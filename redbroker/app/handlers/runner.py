@@ -393,6 +393,7 @@ class SubscriptionRunner(Runner):
             transactions,
             buffer_bytes,
             is_held=self._done_notes.is_held,  # such results must not stop the polls of all partitions
+            get_erasures=lambda: self._erasures,
         )
 
     def _make_commits(

@@ -31,7 +31,7 @@ from redbroker.base.durations import Duration, StartTime, parse_event_start
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
-from redbroker.client.errors import DeliveryError
+from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.failure_headers import History, read_rerun_id
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
@@ -52,6 +52,7 @@ RECORDS_AT_ONCE = 100
 JOBS_AT_ONCE = 100
 RECHECK_S = 1.0
 """A wait for space looks again so often, because results stop counting when a record before them begins to wait."""
+ERASED = "A record of the call has been erased."
 SENT_TOO_LATE = (
     "The handler has ended, so this record cannot be stored in its transaction (exactly_once=True). Fix: await each"
     " task that sends before the handler returns, or start the task before the app handles records."
@@ -67,6 +68,15 @@ class Encoder(Protocol):
         self, topic: str, value: Any, *, key: Any, headers: Any, start: StartTime | None
     ) -> EncodedRecord: ...
     async def encode_bytes(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> EncodedRecord: ...
+
+
+class ErasedRecords(Protocol):
+    """The part of `Erasures` that this module uses."""
+
+    @property
+    def has_followed_any(self) -> bool: ...
+    async def catch_up(self) -> None: ...
+    async def is_erased(self, record: ConsumerRecord) -> bool: ...
 
 
 StoreStatus = Callable[[], Awaitable[None]]
@@ -195,7 +205,8 @@ class ResultBuffer:
 
     With more than `buffer_bytes`, no new records are polled until some are stored.
 
-    is_held  returns whether results cannot be stored while another record waits. `nbytes` leaves them out
+    is_held       returns whether results cannot be stored while another record waits. `nbytes` leaves them out
+    get_erasures  returns what knows which records are erased. Their results are rejected, so that they run again
     """
 
     def __init__(
@@ -206,12 +217,14 @@ class ResultBuffer:
         buffer_bytes: int,
         *,
         is_held: Callable[[TopicPartition, int], bool],
+        get_erasures: Callable[[], ErasedRecords],
     ) -> None:
         self._encoder = encoder
         self._consumer = consumer
         self._transactions = transactions
         self._buffer_bytes = buffer_bytes
         self._is_held = is_held
+        self._get_erasures = get_erasures
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
         self._lost_partition_count = 0  # shows `commit` whether a partition was lost during its wait
@@ -415,6 +428,12 @@ class ResultBuffer:
 
         Delayed jobs are stored first, because they cannot be part of a transaction.
         """
+
+        async def before_repeat() -> None:
+            await self._get_erasures().catch_up()
+            await self._reject_erased(finished)
+
+        await self._reject_erased(finished)
         for _, _, results in finished:
             await results.store_jobs()
         if not all(self._is_buffered(partition, offset, results) for partition, offset, results in finished):
@@ -424,9 +443,26 @@ class ResultBuffer:
         for _, _, results in finished:
             records += results.records
         if records or self._transactions.must_make_all_commits:
-            await self._transactions.commit(records, offsets, before_commit=partial(_store_statuses, finished))
+            await self._transactions.commit(
+                records, offsets, before_commit=partial(_store_statuses, finished), before_repeat=before_repeat
+            )
         else:
             await self._consumer.commit(offsets)
+
+    async def _reject_erased(self, finished: list[Finished]) -> None:
+        """Raise `RejectedRecords` for the results of records that have been erased since their call."""
+        erasures = self._get_erasures()
+        if not erasures.has_followed_any:
+            return
+        records: list[EncodedRecord] = []
+        for _, _, results in finished:
+            for source in results.source:
+                if await erasures.is_erased(source):
+                    records += [*results.records, *_list_job_records(results.jobs)]
+                    break
+        if records:
+            error = DeliveryError(ErrorCode.POLICY_VIOLATION, ERASED, ProducerRecord(records[0].topic))
+            raise RejectedRecords(error, records, [error] * len(records))
 
     def _is_buffered(self, partition: TopicPartition, offset: int, results: Results) -> bool:
         """Return whether the buffer still has these very results. It does not if the partition was lost meanwhile."""

@@ -89,13 +89,15 @@ class MemberTransactions:
         records: Sequence[EncodedRecord],
         offsets: Mapping[TopicPartition, OffsetAndMetadata],
         before_commit: BeforeCommit | None = None,
+        before_repeat: BeforeCommit | None = None,
     ) -> None:
         """Store records and offsets. Returns when that is certain. While Redis is unreachable, it waits.
 
         Raises an error in `PARTITION_LOST_ERRORS` if the group has given a partition to another member, `Fenced`,
         `RejectedRecords`, and the error of a record that can never be stored. Then nothing is stored.
 
-        `before_commit` is awaited in each attempt whose records and offsets are all accepted.
+        `before_commit` is awaited in each attempt whose records and offsets are all accepted. `before_repeat` is
+        awaited before each attempt that follows a failed one, and may raise `RejectedRecords`.
         """
         membership = self._consumer_commits.membership
         if membership is None:
@@ -111,7 +113,15 @@ class MemberTransactions:
                 # transaction if its input records or earlier commits are lost, and `results` remembers its output.
                 if lost_commits is not None:
                     basis = TransactionBasis(self._group, self._consumer_commits, offsets)
-                await self._commit(records, offsets, member_id, epoch, basis=basis, before_commit=before_commit)
+                await self._commit(
+                    records,
+                    offsets,
+                    member_id,
+                    epoch,
+                    basis=basis,
+                    before_commit=before_commit,
+                    before_repeat=before_repeat,
+                )
                 self._has_last_attempt_failed = False
                 self._consumer_commits.note_confirmed(offsets)
                 if lost_commits is not None and self._session is not None:
@@ -161,6 +171,7 @@ class MemberTransactions:
         *,
         basis: TransactionBasis | None,
         before_commit: BeforeCommit | None,
+        before_repeat: BeforeCommit | None = None,
     ) -> None:
         """Repeat the transaction until it is committed, or until it fails with an error that a repetition cannot solve.
 
@@ -189,6 +200,8 @@ class MemberTransactions:
             try:
                 if undecided and await session.was_committed():
                     return
+                if before_repeat is not None and self._has_last_attempt_failed:
+                    await before_repeat()
                 group_offsets = build_group_offsets()
                 if not records and not group_offsets.commits:
                     return

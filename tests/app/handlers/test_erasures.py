@@ -9,7 +9,9 @@ import pytest
 from redbroker import Admin, Connection, Consumer, Context, Producer, RedBroker, Retry, TopicPartition
 from redbroker.app.handlers.order import backlog
 from redbroker.app.handlers.order.record_loader import RecordLoader
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.troubles import Owner
+from redbroker.client.producer.transactions import TransactionalSession
 from tests.support.erasure import read_stored
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -256,3 +258,52 @@ async def test_the_error_of_a_held_stream_does_not_return(valkey: Server) -> Non
         async with build_app():
             await producer.send("orders", b"robert", key=b"robert")
             await until(lambda: b"no title of robert" in read_reports(valkey), timeout_s=120)
+
+
+@pytest.mark.parametrize("batch", [None, 10])
+@pytest.mark.parametrize("key", ["annabel", "nobody"])
+async def test_a_repeated_transaction_leaves_out_the_results_of_erased_records(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, key: str, batch: int | None
+) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", key=str, value=str, partitions=1)
+    invoices = app.topic("invoices", key=str, value=str, partitions=1)
+    is_erased = asyncio.Event()
+    commit = TransactionalSession.commit
+
+    async def lose_the_transaction() -> None:
+        await is_erased.wait()
+        raise KafkaError(ErrorCode.NOT_COORDINATOR, "a failover")
+
+    async def commit_after_erasure(session: TransactionalSession, offsets: Any, before_commit: Any) -> None:
+        await commit(session, offsets, before_commit if is_erased.is_set() else lose_the_transaction)
+
+    async def bill(name: str) -> None:
+        await invoices.send(name, key=name)
+
+    async def bill_all(names: list[str]) -> None:
+        for name in names:
+            await bill(name)
+
+    monkeypatch.setattr(TransactionalSession, "commit", commit_after_erasure)
+    options = {"batch": batch} if batch else {}
+    orders.subscribe(group="billing", exactly_once=True, **options)(bill_all if batch else bill)
+    names = ["bob", "annabel", "cecilia"]
+    async with app, Admin(valkey.url) as admin:
+        await asyncio.gather(*(orders.send(name, key=name) for name in names))
+        await asyncio.sleep(10)
+        for topic in ("orders", "invoices"):
+            await admin.erase_key(topic, key)
+        is_erased.set()
+        caplog.clear()
+        await wait_for_commit(valkey.url, 3)
+        async with Consumer(
+            "invoices", storage=valkey.url, auto_offset_reset="earliest", isolation_level="read_committed"
+        ) as consumer:
+            await orders.send("last", key="last")
+            billed = []
+            while (name := (await anext(consumer)).value.decode()) != "last":
+                billed.append(name)
+    assert billed == [name for name in names if name != key]
+    assert not any(record.key == key.encode() for log in read_stored(valkey).values() for record in log.records)
+    assert list_warnings(caplog) == []
