@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args
 
 import orjson
 
-from redbroker.base.troubles import Owner, State, Trouble
+from redbroker.base.troubles import FAILED_EVENTS, Owner, State, Trouble
 from redbroker.base.types import BROADCAST
 from redbroker.engine.rules.member_label import shorten_name
 
@@ -393,7 +393,9 @@ def hide_erased_reasons(report: ServiceReport, time_ms: int, erased_ms: Mapping[
     for trouble in report.troubles:
         reason_age_s = trouble.age_s if trouble.reason_age_s is None else trouble.reason_age_s
         noted_ms = time_ms - round(reason_age_s * 1000)
-        topics = report.find_topics(trouble.owner) & erased_ms.keys()
+        topics = set(erased_ms)
+        if trouble.cause != FAILED_EVENTS:
+            topics &= report.find_topics(trouble.owner)
         is_erased = any(noted_ms <= erased_ms[topic] for topic in topics)
         troubles.append(trouble._replace(reason=ERASED_REASON) if is_erased else trouble)
     return report._replace(troubles=tuple(troubles))

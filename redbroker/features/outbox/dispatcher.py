@@ -204,6 +204,7 @@ class Dispatcher:
         producer = self._repairs.producer
         store = self._declared.sender.store if producer is None else producer.store
         stored = await send_event(self._declared, row.event, store, is_resent=row.is_resent)
+        self._repairs.reports.check_for_erasure(row.event.topic, row.added_ms)
         if producer is None or stored is None:
             return StoredRow(row, receipt=None)
         return StoredRow(row, await producer.make_receipt(row.event.topic, stored))

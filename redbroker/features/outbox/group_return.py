@@ -68,6 +68,7 @@ NO_TABLES = "The tables of the inbox are missing, or a restore has not completed
 RESTORED_FIX = (
     "If the database was not restored, look for a failover. Effects outside of it may happen twice. If it lacks the"
     " changes of jobs, stop the service, and run `redbroker group seek QUEUE --to @TIME` with a time before the backup."
+    " When it has caught up, repeat the erasures since the backup."
 )
 GAP_FIX = "If a backup of Redis or their sender still has these records, send them again."
 

@@ -1,6 +1,7 @@
 """Says in the log and in the list of problems what a relay has repaired, and what it could not."""
 
 import logging
+import time
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -19,7 +20,15 @@ NAMES_MAX = 5
 RESENT_KEY = TroubleKey(Owner(is_outbox=True), RESENT)
 OLDER_LOSS_KEY = TroubleKey(Owner(is_outbox=True), OLDER_LOSS)
 FAILED_CHECK_KEY = TroubleKey(Owner(is_outbox=True), "failed check")
-RESENT_REMEDY = "Nothing is left to do for these events. `redbroker doctor` shows how to prevent such losses."
+BEFORE_ERASURE_KEY = TroubleKey(Owner(is_outbox=True), "before erasure")
+ERASURE_MS = 10_000
+"""Events that are sent so soon after an erasure were merely on their way, as some always are in a busy topic."""
+BEFORE_ERASURE_REASON = "it has sent events from before an erasure to {topics}, so an erased key may be back"
+BEFORE_ERASURE_REMEDY = "Repeat the erasures since these events were added, or since the backup of the database."
+RESENT_REMEDY = (
+    "If you have erased keys since these events were first sent, repeat that. Nothing else is left to do for them."
+    " `redbroker doctor` shows how to prevent such losses."
+)
 OLDER_LOSS_REASON = (
     "Redis has gone back further than the hour for which sent events are kept, so older ones of {topics} may be lost"
 )
@@ -33,6 +42,7 @@ class LossReports:
         self._sender = sender
         self._resent_counts = Counter[str]()  # by topic
         self._older_topics: dict[str, None] = {}
+        self._erased_ms_by_topic: dict[str, int] = {}  # of those that have got older events since
 
     def note_repair(self, topic: str, count: int) -> None:
         """Report that so many events of a topic are in the outbox again."""
@@ -55,6 +65,20 @@ class LossReports:
         reason = OLDER_LOSS_REASON.format(topics=_join(list(self._older_topics)))
         line = Line(log, logging.ERROR, "%s. Fix: %s", OLDER_LOSS_REASON.format(topics=topic), OLDER_LOSS_REMEDY)
         self._note(OLDER_LOSS_KEY, line, reason, OLDER_LOSS_REMEDY, count=0)
+
+    def check_for_erasure(self, name: str, added_ms: int) -> None:
+        """Report a sent event that is older than an erasure in its topic. Nothing remembers which key that had."""
+        topic = self._sender.engine.topics.get(name)
+        if topic is None or not added_ms < topic.erased_ms < time.time() * 1000 - ERASURE_MS:
+            return
+        if not self._sender.troubles.measure_s(BEFORE_ERASURE_KEY):
+            self._erased_ms_by_topic.clear()
+        if self._erased_ms_by_topic.get(name) == topic.erased_ms:
+            return
+        self._erased_ms_by_topic[name] = topic.erased_ms
+        reason = BEFORE_ERASURE_REASON.format(topics=_join(list(self._erased_ms_by_topic)))
+        line = Line(log, logging.WARNING, "The outbox: %s. Fix: %s", reason, BEFORE_ERASURE_REMEDY)
+        self._note(BEFORE_ERASURE_KEY, line, reason, BEFORE_ERASURE_REMEDY, count=0)
 
     def note_failed_check(self, error: Exception, waited_s: float) -> None:
         """Report that events wait for a check. It is logged only when a send would have timed out."""

@@ -18,7 +18,7 @@ BYTES_MAX = 8 << 20
 PASSED_PER_S = 1_000_000
 """How many waiting rows the reads may pass in a second."""
 
-COLUMNS = f"id, {', '.join(Event._fields)}"
+COLUMNS = f"id, added_ms, {', '.join(Event._fields)}"
 SIZE = "coalesce(length(key), 0) + coalesce(length(value), 0) + length(details)"
 READ = f"""SELECT {COLUMNS} FROM (
     SELECT *, sum({SIZE}) OVER (ORDER BY {{order}}) - ({SIZE}) AS earlier_bytes
@@ -46,6 +46,7 @@ class Row(NamedTuple):
     id: int
     event: Event
     size: int
+    added_ms: int
 
     @property
     def is_resent(self) -> bool:
@@ -138,8 +139,8 @@ async def _run_read(
     """Return at most `ROWS_MAX` rows in the order of their ids. No further row begins after `BYTES_MAX`."""
     skipped_hashes = add_inverted_hashes(skipped.key_hashes)
     rows = []
-    for row_id, *columns in await sql.run(query, skipped.topics, skipped_hashes, *arguments, only_if=only_if):
+    for row_id, added_ms, *columns in await sql.run(query, skipped.topics, skipped_hashes, *arguments, only_if=only_if):
         event = Event(*columns)
         size = len(event.key or b"") + len(event.value or b"") + len(event.details)
-        rows.append(Row(row_id, event, size))
+        rows.append(Row(row_id, event, size, added_ms))
     return rows

@@ -25,7 +25,7 @@ from redbroker.app.calls.runner import Runner
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
-from redbroker.base.troubles import Line, Owner, TroubleKey
+from redbroker.base.troubles import FAILED_EVENTS, Line, Owner, TroubleKey
 from redbroker.features.outbox.backlog import Backlog, count_backlog
 from redbroker.features.outbox.database import Database, Statements, describe_error
 from redbroker.features.outbox.dispatcher import Dispatcher
@@ -60,7 +60,7 @@ LAST_SENDS_S = 2.0
 COUNTED_PER_S = 50_000
 """A larger backlog is counted less often."""
 NO_DATABASE = TroubleKey(Owner(is_outbox=True), "database")
-FAILED_ROWS = TroubleKey(Owner(is_outbox=True), "failed events")
+FAILED_ROWS = TroubleKey(Owner(is_outbox=True), FAILED_EVENTS)
 NOT_SENT = (
     "Row %s of redbroker_outbox is not sent, so later ones with its key wait: %s"
     " (ID for `redbroker outbox discard`: %s)"

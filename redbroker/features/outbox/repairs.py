@@ -68,7 +68,7 @@ class Repairs:
         self._list_busy_topics = list_busy_topics
         self._on_open = on_open
         self._runs = KeptRuns(self._rows)
-        self._reports = LossReports(sender)
+        self.reports = LossReports(sender)
         self._opened_producer: RelayProducer | None = None
         self._closed: set[str] = set()
         self._lock = asyncio.Lock()
@@ -188,9 +188,9 @@ class Repairs:
                 for name in sorted(names):
                     await self._check_topic(name)
             except KafkaError as error:
-                self._reports.note_failed_check(error, waited_s=time.monotonic() - began_s)
+                self.reports.note_failed_check(error, waited_s=time.monotonic() - began_s)
             else:
-                self._reports.end_failed_check()
+                self.reports.end_failed_check()
 
     async def _check_topic(self, name: str) -> None:
         """Put back what a topic has lost, and open it. Raises KafkaError."""
@@ -251,9 +251,9 @@ class Repairs:
         """Put the lost events of a topic back into the outbox, and report that."""
         count = await self._rows.put_back(name, first_by_run)
         if count:
-            self._reports.note_repair(name, count)
+            self.reports.note_repair(name, count)
         if any(first <= self._runs.get_span(name, run).last_expired for run, first in first_by_run.items()):
-            self._reports.note_older_loss(name)
+            self.reports.note_older_loss(name)
         await self._runs.cut(name, first_by_run)
 
     async def _load_epochs(self, partitions: Sequence[tuple[Topic, int]]) -> list[int | KafkaError]:

@@ -16,6 +16,7 @@ from redbroker.settings.config import Settings
 from tests.features.outbox.billing_service import Billing, Books, get_key
 from tests.features.outbox.test_group_watch import books as books
 from tests.features.outbox.test_group_watch import list_warnings
+from tests.features.outbox.test_repairs import restore, save
 from tests.support.command import as_json_in_process
 from tests.support.kafka_port import serving
 from tests.support.servers import Server, free_port
@@ -65,6 +66,7 @@ async def test_a_stopped_service_returns_and_says_so(
     [problem] = await find_problems(valkey.url, "orders:0:10 to 19")
     assert problem["severity"] == "info"
     assert "dropped" not in problem["effect"]
+    assert "repeat the erasures" in problem["remedy"]
 
 
 async def test_records_that_retention_has_deleted_are_listed(
@@ -351,3 +353,34 @@ async def test_jobs_run_only_on_a_database_that_the_group_accepts(
             return
     async with other.app:
         await until(lambda: reminded == [1])
+
+
+@pytest.mark.parametrize("has_rows", [True, False])
+async def test_the_rows_of_a_deleted_group_are_needed_if_a_backup_of_redis_brings_it_back(
+    books: Books, has_rows: bool
+) -> None:
+    with Server() as server:
+        await Billing(server.url, books.engine, partitions=1).run_once(range(3), books)
+        snapshot = save(server)
+        await as_json_in_process(server.url, "group", "delete", "billing", "--yes")
+        books.run("DELETE FROM redbroker_inbox")  # they are older than `keep`
+        if not has_rows:
+            books.run("DELETE FROM redbroker_groups WHERE id <> 'database'")
+        await restore(server, snapshot)
+        billing = Billing(server.url, books.engine, partitions=1)
+        async with billing.running():
+            await billing.send([3])
+            await billing.wait_for_commits(4)
+    assert sorted(billing.calls) == ([3] if has_rows else [0, 1, 2, 3])
+
+
+async def test_the_rows_of_a_deleted_group_do_not_mislead_a_new_one_with_its_name(
+    valkey: Server, books: Books, caplog: pytest.LogCaptureFixture
+) -> None:
+    await Billing(valkey.url, books.engine, partitions=1).run_once(range(3), books)
+    await as_json_in_process(valkey.url, "group", "delete", "billing", "--yes")
+    backup = books.save()
+    await Billing(valkey.url, books.engine, partitions=1).run_once(range(3, 6), books)
+    assert not any("gone back" in line for line in list_warnings(caplog))
+    books.restore(backup)
+    await Billing(valkey.url, books.engine, partitions=1).run_once(range(6, 9), books)

@@ -222,6 +222,19 @@ async def test_an_erasure_resends_nothing(server: Server, shop: Shop) -> None:
     assert find_in_redis(server, b"annabel") == []
 
 
+async def test_erased_events_that_a_repair_brings_back_are_listed(server: Server, shop: Shop) -> None:
+    await shop.send("b:1")
+    snapshot = save(server)
+    await shop.send("annabel:1")
+    async with Admin(server.url) as admin:
+        await admin.erase_key("orders", "annabel")
+    await restore(server, snapshot)
+    await shop.send("b:2")
+    assert "annabel:1" in await shop.read()
+    [resent] = [trouble for trouble in shop.app.connection._troubles.list_lasting() if trouble.cause == RESENT]
+    assert "erased keys" in resent.remedy
+
+
 @pytest.mark.parametrize(("driver", "key"), [("psycopg", "'ann'"), ("pysqlite", "CAST('ann' AS BLOB)")])
 async def test_the_kept_events_of_a_key_can_be_deleted_as_the_docs_say(server: Server, shop: Shop, key: str) -> None:
     await shop.send("b:1")

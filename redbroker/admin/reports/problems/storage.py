@@ -224,6 +224,7 @@ def describe_losses(losses: Sequence[Loss]) -> Problem:
         " They were the last ones written before Redis failed.",
         remedy="An outbox sends its events again by itself."
         " Send the others again if you still have their data, unless a stream has done that."
+        " If you have restored a backup, repeat the erasures since then."
         " Find out why Redis came back without them."
         f" Then end this report, which otherwise stays for {SHOWN_DAYS} days.",
         fix=FORGET_LOSSES,
