@@ -22,6 +22,7 @@ KNOWN_SCHEME = re.compile(r"(redis|valkey|sentinel|unix|socket|kafka)[a-z_+]*")
 HOST_AND_PORT = re.compile(r"([\w.-]*|\[[\da-fA-F:.]+(%\w+)?\])(:\d{1,5})?")
 DATABASE_PATH = re.compile(r"\d{0,5}/*")
 SENTINEL_PATH = re.compile(r"[^/=&#]*(/\d{0,5})?/*")
+MISPLACED_PASSWORD = re.compile("password=", re.IGNORECASE)
 TLS_OR_LOGIN_OPTION = re.compile("ssl_|username|password|credential")
 
 
@@ -129,6 +130,8 @@ def redact_url(url: str) -> str:
 
 def _is_valid_location(scheme: str, location: str, url: str) -> bool:
     """Return whether the part between the login and the options has only hosts, ports and the path of its scheme."""
+    if MISPLACED_PASSWORD.search(location):
+        return False
     if SCHEME_ALIASES.get(scheme, scheme) == "unix":
         return location.startswith("/") or url.startswith(f"{scheme}:///")  # in the latter, "@" is part of the path
     if is_kafka(url):

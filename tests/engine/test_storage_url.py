@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from redbroker.base.errors import KafkaError
+from redbroker.engine.redis.target import parse_target
 from redbroker.engine.storage_url import embedded_directory, format_storage_name, url_with_voters
 from redbroker.settings.config import Settings
 
@@ -100,3 +102,18 @@ def test_a_valid_url_without_a_login_is_its_own_name(url: str) -> None:
 def test_new_voters_have_the_login_of_the_storage(known: dict[str, str], url: str) -> None:
     assert url_with_voters(Settings(**known), "a:1,b") == url
     assert url_with_voters(Settings(**known), "redis+voters://d") == "redis+voters://d"
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["unix:///run/r.sock&password=secret", "unix:///r,Password=secret", "redis+sentinel://a/main&password=secret"],
+)
+def test_a_password_in_the_path_is_rejected_before_an_error_can_name_that_path(url: str) -> None:
+    with pytest.raises(KafkaError, match=r"as in \?password=") as raised:
+        parse_target(Settings(storage_url=url))
+    assert "secret" not in str(raised.value) + format_storage_name(url)
+
+
+@pytest.mark.parametrize("url", ["unix:///run/passwords/r.sock?password=secret", "redis://:password=x@a"])
+def test_a_password_at_its_place_is_accepted(url: str) -> None:
+    assert parse_target(Settings(storage_url=url)).access.password in ("secret", "password=x")

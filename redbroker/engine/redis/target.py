@@ -29,7 +29,7 @@ from redbroker.engine.redis.local_password import password_for
 from redbroker.engine.redis.tls import StorageTls
 from redbroker.engine.redis.url_options import ESCAPES_HINT, IGNORED_OPTIONS, build_url_error, log_once, read_options
 from redbroker.engine.storage import Address
-from redbroker.engine.storage_url import normalize_url, redact_url, uses_tls
+from redbroker.engine.storage_url import MISPLACED_PASSWORD, normalize_url, redact_url, uses_tls
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -188,6 +188,10 @@ def _split_url(url: str) -> UrlParts:
     credentials = ""
     if not url.startswith("unix:///"):  # there, "@" can only be a part of the path
         credentials, _, location = location.rpartition("@")
+    if MISPLACED_PASSWORD.search(location):  # errors name a socket or a master, and would show it
+        raise build_url_error(
+            "storage_url has a password before its options; fix: begin them with ?, as in ?password=…."
+        )
     username, _, password = credentials.partition(":")
     if scheme == "unix":
         hosts = location
