@@ -261,7 +261,7 @@ async def test_the_error_of_a_held_stream_does_not_return(valkey: Server) -> Non
 
 
 @pytest.mark.parametrize("batch", [None, 10])
-@pytest.mark.parametrize("key", ["annabel", "nobody"])
+@pytest.mark.parametrize("key", ["annabel", "dorothea"])
 async def test_a_repeated_transaction_leaves_out_the_results_of_erased_records(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, key: str, batch: int | None
 ) -> None:
