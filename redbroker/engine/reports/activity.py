@@ -26,9 +26,9 @@ Part = Literal["functions", "running", "errors", "limits", "expired"]
 """What a process of the queue may report."""
 GroupPart = Literal["outages"]
 """What a member of any group may report."""
-StoredPart = Part | GroupPart | Literal["emptied", "given_up", "key_requests", "first_positions"]
+StoredPart = Part | GroupPart | Literal["emptied", "given_up", "key_requests", "first_positions", "stamps"]
 """`queue empty` notes in "emptied" which jobs it has removed. `group give-up` leaves its request for one record in
-"given_up". For "key_requests", see `key_requests.py`."""
+"given_up". For "key_requests", see `key_requests.py`, and for "stamps", `features/outbox/queue_watch.py`."""
 LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "functions": (3_900_000, 1_000),
     "running": (3_900_000, 1_000),
@@ -40,6 +40,7 @@ LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "key_requests": (86_400_000, 20),
     "first_positions": (365 * 86_400_000, 10_000),
     "emptied": (30 * 86_400_000, 5_000),
+    "stamps": (30 * 86_400_000, 1_000),
 }
 """For each part: for how many ms it keeps a report, and how many reports it keeps."""
 LAST_OUTAGES_MS = 7 * 86_400_000
@@ -77,6 +78,7 @@ AT_ONCE: Mapping[StoredPart | ClusterPart, int] = {
     "first_positions": 1_000,
     "starting": 500,
     "emptied": 1_000,
+    "stamps": 1_000,
 }
 """For each part: how many reports one command reads."""
 READ_BYTES_MAX = 16 << 20

@@ -49,6 +49,7 @@ LOADING_CALLS = (
     "scheduled",
     "send_due",
     "find",
+    "read_unique",
     "cancel",
     "cancel_unique",
     "read_unsent",
@@ -74,7 +75,7 @@ FREE_CALLS = frozenset(
 """The calls that count for no quota of bytes."""
 CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique", "cancel_set": "id"}
 """The calls that cancel a job or a job set, each with the argument that names it in the audit log."""
-STORING_CALLS = ("take_permits", "take_key_permits", "send_requests", "send_replies")
+STORING_CALLS = ("take_permits", "take_key_permits", "send_requests", "send_replies", "swap_stamp")
 """The calls that create keys under the name of the queue, and have no topic among their arguments."""
 PROGRESS_BYTES_MAX = 65_536
 RESULT_BYTES_MAX = (1 << 20) + 1

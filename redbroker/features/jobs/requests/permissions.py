@@ -23,11 +23,11 @@ CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     "now_ms": READER_PERMISSIONS,  # a caller needs these for its reply, too
     # A schedule can replace another one, and its jobs use the quota of the members.
     "schedule": (*SENDER_PERMISSIONS, *MEMBER_PERMISSIONS),
-    **dict.fromkeys(("read", "find", "scheduled"), READER_PERMISSIONS),
+    **dict.fromkeys(("read", "find", "read_unique", "scheduled"), READER_PERMISSIONS),
     **dict.fromkeys(
         ("cancel", "cancel_unique", "send_due", "begin_unique", "begin", "note", "end"), MEMBER_PERMISSIONS
     ),
-    **dict.fromkeys(("acknowledge", "copied", "report", "release_awaited"), MEMBER_PERMISSIONS),
+    **dict.fromkeys(("acknowledge", "copied", "report", "swap_stamp", "release_awaited"), MEMBER_PERMISSIONS),
     **dict.fromkeys(("take_permits", "has_limits", "park", "wake"), MEMBER_PERMISSIONS),
     **dict.fromkeys(("take_key_permits", "parked_keys", "line_up", "advance_lines"), MEMBER_PERMISSIONS),
     # `add_members` and `read_unsent` also need those of a sender on the queue of each member: see queue_sets.py.

@@ -14,6 +14,7 @@ JSON_BYTES_MAX = 4 << 20
 CONSUMING_CALLS = (
     "read",
     "find",
+    "read_unique",
     "scheduled",
     "cancel",
     "cancel_unique",

@@ -43,7 +43,7 @@ from redbroker.features.jobs.storage.scheduled_jobs import mark_skip_if_busy, se
 from redbroker.features.jobs.storage.schedules import Schedule
 from redbroker.features.jobs.storage.store import KEEP_LOCK, split_waiting_jobs
 from redbroker.wire.record_set import count_headers
-from redbroker.wire.records import HEADER_BYTES, Record, iter_records, read_header
+from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -298,6 +298,13 @@ class RedisStore(RedisSets, RedisRequests):
         if is_known or await self._stores_result(location, offset):
             return ""
         return "unwanted"
+
+    async def read_unique(self, topic: Topic, id: str, unique: str) -> bytes | None:
+        """Return a batch with only the job `id`, which has this unique key. Return None if it has ended."""
+        location = RecordLocation(topic, UNIQUE_PARTITION, id, NO_OFFSET, unique)
+        status, offset = await self._delayed.find(location, self._queue)
+        job = await self._load_unique_job(location, offset) if status in ("waiting", "unfinished") else None
+        return None if job is None else build_batch([job._replace(offset=0)])
 
     async def _stores_result(self, location: RecordLocation, offset: int) -> bool:
         """Return whether a job with a unique key was sent with `result=`. If that is unclear, return True."""
@@ -613,6 +620,15 @@ class RedisStore(RedisSets, RedisRequests):
         `texts` has the reports by name, such as a member id. An empty one deletes the report with its name.
         """
         await self._engine.activity.store(self._queue, part, texts)
+
+    async def swap_stamp(self, database: int, stamp: int) -> int:
+        """Return the stamp of the queue's last checkpoint in a database, or 0. Replace it if `stamp` is higher."""
+        name = str(database)
+        reports = await self._engine.activity.read(self._queue, "stamps", [name])
+        stored_stamp = int(reports[name].text) if reports else 0
+        if stamp > stored_stamp:  # another process may store a lower one meanwhile, which only proves less
+            await self._engine.activity.store(self._queue, "stamps", {name: b"%d" % stamp})
+        return stored_stamp
 
     async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
         with IMPORT_LOCK:  # a mere sender does not need it

@@ -275,6 +275,9 @@ class Calls(Protocol):
         `is_known` says that the job was sent with `result=`, so that need not be checked.
         """
 
+    async def read_unique(self, topic: Topic, id: Id, unique: BoundedString) -> bytes | None:
+        """Return a batch with only the job `id`, which has this unique key. Return None if it has ended."""
+
     async def cancel(
         self, topic: Topic | None, number: int, id: Id, offset: Offset, unique: BoundedString, keep_ms: Ms
     ) -> bool:
@@ -447,6 +450,9 @@ class Calls(Protocol):
 
         `texts` has the reports by name, such as a member id. An empty one deletes the report with its name.
         """
+
+    async def swap_stamp(self, database: Ms, stamp: Ms) -> int:
+        """Return the stamp of the queue's last checkpoint in a database, or 0. Replace it if `stamp` is higher."""
 
     # --- requests: `address` names the calling process, and `number` grows with each call that is no repetition ----
 
