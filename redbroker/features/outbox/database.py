@@ -154,6 +154,7 @@ class Statements:
         self._lock = asyncio.Lock()
         self._prechecks = Prechecks(database.schema)
         self._release_task: asyncio.Task[None] | None = None
+        self.failure_count = 0
 
     async def run(self, sql: str, *arguments: Any, only_if: str | None = None) -> Rows:
         """Run a statement, commit it, and return its rows. Raises the errors of the driver, or TimeoutError.
@@ -175,6 +176,7 @@ class Statements:
                 with untraced():
                     return await self._call(function)
         except Exception:
+            self.failure_count += 1
             self._database.note_doubt()  # a restore or a failover ends the connections
             raise
 

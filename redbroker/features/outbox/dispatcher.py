@@ -14,6 +14,7 @@ from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.progress import DueStep
 from redbroker.features.outbox.database import Statements, describe_error
 from redbroker.features.outbox.events import send_event
+from redbroker.features.outbox.job_rows import RowPast
 from redbroker.features.outbox.reader import BYTES_MAX, ROWS_MAX, Row, Skipped
 from redbroker.features.outbox.relay_producer import is_fenced
 from redbroker.features.outbox.sent_rows import SELECTED_ROWS, StoredRow, select_rows
@@ -32,6 +33,8 @@ TOPIC_BYTES_MAX = BYTES_MAX // 2
 """With so many keys or bytes being sent, a topic is skipped. So one that cannot be written leaves room for others."""
 
 FAIL = f"UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE {SELECTED_ROWS}"
+READ_FIRST_IDS = """SELECT key_hash, min(id) FROM redbroker_outbox
+    WHERE key_hash IN ? AND NOT (id IN ?) GROUP BY key_hash"""
 
 
 class BusyKey:
@@ -39,8 +42,9 @@ class BusyKey:
 
     task: asyncio.Task[None]
 
-    def __init__(self, topic: str) -> None:
+    def __init__(self, topic: str, failure_count: int) -> None:
         self.topic = topic
+        self.failure_count = failure_count  # of the relay's statements, when the rows were read
         self.rows = deque[Row]()
         self.error: Exception | None = None
         self.is_slow = False  # whether `Dispatcher.send` has stopped waiting for it
@@ -90,7 +94,7 @@ class Dispatcher:
         for row in rows:
             key_hash = row.event.ordinary_hash
             if key_hash not in new_keys:
-                new_keys[key_hash] = BusyKey(row.event.topic)
+                new_keys[key_hash] = BusyKey(row.event.topic, self._sql.failure_count)
             new_keys[key_hash].rows.append(row)
         for key in new_keys.values():
             # With an empty context: a span around the start of the app must not replace the traces of the events.
@@ -203,7 +207,8 @@ class Dispatcher:
         self._ownership.check_event(row.event)
         producer = self._repairs.producer
         store = self._declared.sender.store if producer is None else producer.store
-        stored = await send_event(self._declared, row.event, store, is_resent=row.is_resent)
+        past = RowPast(row.is_resent, may_have_gone_back=lambda: self._repairs.has_earlier_epoch(row.event.topic))
+        stored = await send_event(self._declared, row.event, store, past)
         self._repairs.reports.check_for_erasure(row.event.topic, row.added_ms)
         if producer is None or stored is None:
             return StoredRow(row, receipt=None)
@@ -212,8 +217,19 @@ class Dispatcher:
     async def _keep_stored_rows(self) -> None:
         rows = self._stored_rows.copy()
         if rows:
-            await self._repairs.keep(rows)
+            await self._repairs.keep(await self._leave_out_overtaking(rows))
             del self._stored_rows[: len(rows)]
+
+    async def _leave_out_overtaking(self, rows: list[StoredRow]) -> list[StoredRow]:
+        """Return the stored rows without those that follow a row which a failover has brought back to the outbox.
+
+        That row is sent again. So must the later ones of its key be, or the key would end with an old event.
+        """
+        key_hashes = [hash_ for hash_, key in self._busy_keys.items() if key.failure_count != self._sql.failure_count]
+        if not key_hashes:
+            return rows
+        first_ids = dict(await self._sql.run(READ_FIRST_IDS, key_hashes, [row.id for row, _ in rows]))
+        return [stored for stored in rows if stored.row.id <= first_ids.get(stored.row.event.key_hash, stored.row.id)]
 
     async def _mark_failures(self, keys: Iterable[BusyKey]) -> None:
         rows_by_problem = defaultdict[str, list[Row]](list)

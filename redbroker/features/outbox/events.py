@@ -36,6 +36,8 @@ from redbroker.features.jobs.storage.option_rules import check_not_template
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.outbox.delayed_rows import build_delay_details, parse_due_ms
 from redbroker.features.outbox.job_rows import (
+    NO_PAST,
+    RowPast,
     add_waiting_job,
     build_origin,
     get_unique_key,
@@ -277,10 +279,10 @@ def _build_row(draft: Draft, event_id: str, outbox_id: str, headers: Any, detail
     return Event(event_id=event_id, topic=topic, key_hash=key_hash, key=key, value=value, details=json.dumps(details))
 
 
-async def send_event(declared: Declarations, event: Event, store: Store, *, is_resent: bool = False) -> Stored | None:
+async def send_event(declared: Declarations, event: Event, store: Store, past: RowPast = NO_PAST) -> Stored | None:
     """Send a row of the outbox, and return where it is stored. Its key and value get their schema ids now.
 
-    The result is None for a job that is a duplicate, or needs no sending. `is_resent` says that Redis has lost it.
+    The result is None for a job that is a duplicate, or needs no sending.
 
     The row has all that a record needs, so this process need not declare its topic. Raises LookupError if it needs a
     declaration that it lacks: to create the topic, to register a schema, or for a job with options.
@@ -308,9 +310,7 @@ async def send_event(declared: Declarations, event: Event, store: Store, *, is_r
             sent = await store(event.topic, value, key, headers, start=StartTime(due_ms=event.due_ms))
             return Stored("delayed event", sent.partition, sent.offset)
         if job is not None and job["queue"] in declared.queues:
-            return await _send_job(
-                declared, event, job, store, key=key, value=value, headers=headers, is_resent=is_resent
-            )
+            return await _send_job(declared, event, job, store, key=key, value=value, headers=headers, past=past)
         if job is not None and (job["due_ms"] or get_unique_key(job) or job["keep_ms"]):
             raise LookupError(f"{NOT_DECLARED} the queue {job['queue']}. Fix: import it there")
         sent = await store(event.topic, value, key, headers)
@@ -341,7 +341,7 @@ async def _send_job(
     key: bytes | None,
     value: bytes | None,
     headers: Any,
-    is_resent: bool,
+    past: RowPast,
 ) -> Stored | None:
     """Send a row that is a job. `job` has its options, as `draft_job` has stored them.
 
@@ -356,13 +356,13 @@ async def _send_job(
     if (origin or job["due_ms"] or get_unique_key(job)) and queue._waiting_jobs.store.has_only_kafka_apis:
         raise build_unsupported_error(queue.name, "delay=, at=, unique= or result=")
     state = await load_job_state(sender, job_id, job)
-    if state is not None and not needs_sending(state, is_resent=is_resent):
+    if state is not None and not needs_sending(state, is_resent=past.is_resent):
         if origin is not None and state.attempt and not state.sent:  # a relay has died before it could register it
             await queue._waiting_jobs.register(job_id, origin, location=None)
         return _find_stored_job(sender, event.topic, state)
     if job["due_ms"] or get_unique_key(job):
         record = await sender.encode_bytes(event.topic, value, key, headers)
-        location = await add_waiting_job(queue, job_id, job, record, origin, is_resent=is_resent)
+        location = await add_waiting_job(queue, job_id, job, record, origin, past)
         if location.id == job_id:
             return Stored("job", location.partition)
         await store_duplicate(sender, event.topic, job_id, job, first_id=location.id)

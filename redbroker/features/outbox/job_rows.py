@@ -1,8 +1,9 @@
 """Stores in Redis what has become of a row that is a job: for `app.job(id)`, and in case the row is sent again."""
 
 import logging
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import ConsumerRecord
@@ -13,12 +14,14 @@ from redbroker.features.jobs.rules.records import NO_OFFSET
 from redbroker.features.jobs.storage.origin import Origin
 from redbroker.features.jobs.storage.repeated import call_with_retries
 from redbroker.features.jobs.storage.store import ResultDroppedError
+from redbroker.wire.records import Record, iter_records
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine.shares.delayed import RecordLocation
     from redbroker.features.jobs.app.queue import Queue
+    from redbroker.features.jobs.app.worker import JobInbox
     from redbroker.features.jobs.storage.results import StoredJob
 
 log = logging.getLogger(__name__)
@@ -30,6 +33,16 @@ DUPLICATE_WITHOUT_RESULT_MS = 3_600_000
 """For how long a duplicate without `result=` is known. Only a relay that sends its row again needs that."""
 DENIED_CODES = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 """With `kafka://`, a process that may only send jobs cannot read or store results. It still sends the rows."""
+
+
+class RowPast(NamedTuple):
+    """Whether Redis has lost a row, and whether it may have lost anything of the row's topic lately."""
+
+    is_resent: bool
+    may_have_gone_back: Callable[[], bool]
+
+
+NO_PAST = RowPast(is_resent=False, may_have_gone_back=lambda: False)
 
 
 def get_unique_key(job: dict[str, Any]) -> str:
@@ -83,26 +96,44 @@ async def add_waiting_job(
     job: dict[str, Any],
     record: EncodedRecord,
     origin: Origin | None,
-    *,
-    is_resent: bool,
+    past: RowPast,
 ) -> RecordLocation:
     """Store a delayed or unique job. Return where it is, or the job that has its unique key. Raises DeliveryError.
 
     After Redis has gone back, a job can wait although it has run. An inbox will skip it, so it must not stand for
-    another job with its key. So a row that `is_resent` goes without the key if it has run, or if the key is taken.
+    another job with its key. So a row goes without the key if such a job has it. One that is sent again also does so
+    if it has run itself, or if the key is taken at all.
     """
     add = partial(queue._waiting_jobs.add, record, due_ms=job["due_ms"], delay_ms=0, id=job_id, origin=origin)
     unique = get_unique_key(job)
-    target = queue._find_target(job["function"])
-    if not (is_resent and unique) or target is None or target.inbox is None:
+    target = queue._find_target(job["function"]) if unique else None
+    if target is None or target.inbox is None:
         return await add(unique=unique)
-    # An inbox knows such a job by its id, so any position serves.
-    stored_record = ConsumerRecord(record.topic, 0, 0, 0, key=record.key, value=record.value, headers=record.headers)
-    if not await target.inbox._knows(Job(stored_record, attempt=1)):
-        location = await add(unique=unique)
-        if location.id == job_id:
-            return location
-    return await add(unique="")
+    if past.is_resent and await _has_run(target.inbox, record.topic, record):
+        return await add(unique="")
+    location = await add(unique=unique)
+    if location.id == job_id:
+        return location
+    if past.is_resent or (past.may_have_gone_back() and await _will_be_skipped(queue, target.inbox, location)):
+        return await add(unique="")
+    return location
+
+
+async def _has_run(inbox: JobInbox, topic: str, record: EncodedRecord | Record) -> bool:
+    """Return whether an inbox knows a job with a unique key. It does so by the job's id, so any position serves."""
+    stored_record = ConsumerRecord(topic, 0, 0, 0, key=record.key, value=record.value, headers=tuple(record.headers))
+    return await inbox._knows(Job(stored_record, attempt=1))
+
+
+async def _will_be_skipped(queue: Queue[Any], inbox: JobInbox, location: RecordLocation) -> bool:
+    """Return whether the job that has a unique key has run before, or has ended by now. Raises KafkaError."""
+    try:
+        batch = await queue._waiting_jobs.store.read_unique(location.topic, location.id, location.unique)
+    except KafkaError as error:
+        if error.retriable:
+            raise
+        return False  # this process may not read jobs, or its worker is one of 0.12.0
+    return batch is None or await _has_run(inbox, location.topic.name, next(iter_records(batch)))
 
 
 async def store_duplicate(sender: Sender, topic: str, job_id: str, job: dict[str, Any], first_id: str) -> None:

@@ -26,7 +26,8 @@ ERASURE_MS = 10_000
 BEFORE_ERASURE_REASON = "it has sent events from before an erasure to {topics}, so an erased key may be back"
 BEFORE_ERASURE_REMEDY = "Repeat the erasures since these events were added, or since the backup of the database."
 RESENT_REMEDY = (
-    "If you have erased keys since these events were first sent, repeat that. Nothing else is left to do for them."
+    "If you have erased keys since these events were first sent, repeat that. If you have cancelled jobs, cancel them"
+    " again. Nothing else is left to do for them."
     " `redbroker doctor` shows how to prevent such losses."
 )
 OLDER_LOSS_REASON = (

@@ -36,6 +36,9 @@ PARTITIONS_PER_S = 100
 RETRY_S = 0.25
 SILENT_S = 1.0
 """How often it looks while a partition does not respond, or expired rows are left."""
+EPOCH_S = 1.0
+"""A topic stays closed for so long after a repair. Leader epochs count seconds, so a second loss within this time can
+begin the same epoch again, and no receipt would prove it."""
 
 type Place = tuple[str, int]
 """The name of a topic, and a partition."""
@@ -71,12 +74,18 @@ class Repairs:
         self.reports = LossReports(sender)
         self._opened_producer: RelayProducer | None = None
         self._closed: set[str] = set()
+        self._repaired_s: dict[str, float] = {}  # when each topic was last repaired
         self._lock = asyncio.Lock()
         self._next_look_s = -math.inf
 
     def is_closed(self, name: str) -> bool:
         """Return whether the events of a topic must wait for a check."""
         return self.producer is not None and (name in self._closed or name not in self.checked)
+
+    def has_earlier_epoch(self, name: str) -> bool:
+        """Return whether Redis may have gone back since the relay has sent a kept event to this topic."""
+        checked = self.checked.get(name)
+        return checked is not None and not all(map(checked.is_current, self._runs.list_runs(name)))
 
     def list_closed(self) -> list[str]:
         """Return the topics that wait for a check."""
@@ -207,6 +216,9 @@ class Repairs:
         }
         if first_by_run:
             await self._repair(name, first_by_run)
+            self._repaired_s[name] = time.monotonic()
+        if time.monotonic() - self._repaired_s.get(name, -math.inf) < EPOCH_S:
+            return
         self.checked[name] = checked
         self._closed.discard(name)
         if checked.topic is not None and len(checked.epochs) < checked.topic.partitions:

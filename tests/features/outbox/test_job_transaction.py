@@ -1,6 +1,7 @@
 """A job with `inbox=`: its changes and its sends happen together, and once."""
 
 import asyncio
+import contextlib
 import functools
 import json
 import os
@@ -326,6 +327,52 @@ async def test_a_job_that_will_be_skipped_stands_for_no_other_with_its_unique_ke
             may_run.set()
             await until(lambda: count_jobs(app) == 2, 30)
     assert column(engine, INVOICES) == [1, 2]
+
+
+@pytest.mark.slow
+@sqlite
+@pytest.mark.parametrize(("scheme", "has_run"), [("redis", True), ("redis", False), ("kafka", True)])
+async def test_a_job_of_the_backup_stands_for_a_new_one_only_if_it_has_not_run(
+    engine: sa.Engine, scheme: str, has_run: bool
+) -> None:
+    async def add(number: int) -> None:
+        with engine.begin() as db:
+            outbox.add(db, bills, number, unique="one")
+        await until(lambda: not column(engine, WAITING), 30)
+
+    with Server() as server, contextlib.ExitStack() as stack:
+        url = server.url
+        if scheme == "kafka":
+            [worker] = stack.enter_context(running_workers(server.url, count=1))
+            url = f"kafka://{worker.address}"
+        app = RedBroker(url)
+        outbox = app.outbox(engine, lock="1s")
+        bills = app.queue("bills", value=int)
+        declare = bills.worker(inbox=app.inbox(engine), drain_s=0)
+        declare(lambda number, job: job.db.execute(BILL, {"number": number}))
+        may_run = asyncio.Event()
+
+        @app.around_job
+        async def wait_for_test(_: Job) -> Any:
+            await may_run.wait()
+            yield
+
+        async with app:
+            await add(1)
+        snapshot = save(server)
+        if has_run:
+            may_run.set()
+            async with app:
+                await until(lambda: count_jobs(app) == 1)
+            may_run.clear()
+        await restart_with(server, snapshot)
+        async with app:
+            await add(2)
+            duplicate_count = len(server.command("KEYS", "*:result"))  # only the id of a duplicate has a state
+            assert duplicate_count == (0 if has_run else 1)
+            may_run.set()
+            await until(lambda: count_jobs(app) == 1 + has_run, 30)
+    assert column(engine, INVOICES) == ([1, 2] if has_run else [1])
 
 
 @pytest.mark.slow

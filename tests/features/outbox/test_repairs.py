@@ -174,6 +174,76 @@ async def test_a_relay_repairs_before_its_first_send(server: Server, engine: sa.
         assert await second.read() == ["a:1", "a:2", "a:3", "a:4"]
 
 
+async def test_a_second_loss_right_after_a_repair_is_repaired_too(server: Server, shop: Shop) -> None:
+    """Both new servers could begin the same leader epoch, because that counts seconds."""
+    await shop.send("a:1")
+    snapshot = save(server)
+    await shop.send("a:2")
+    await restore(server, snapshot)
+    await shop.send("a:3")
+    server.kill()
+    server.start()
+    await shop.send("a:4")
+    assert await shop.read() == ["a:1", "a:2", "a:3", "a:4"]
+
+
+@pytest.mark.parametrize("has_loss", [True, False])
+async def test_a_delayed_job_is_sent_again_through_the_kafka_port(
+    server: Server, engine: sa.Engine, has_loss: bool
+) -> None:
+    with running_workers(server.url, count=1) as [worker]:
+        shop = Shop(f"kafka://{worker.address}", engine)
+        async with shop.app:
+            shop.commit_job("kept", delay="1h", unique="a")
+            await shop.send()
+            snapshot = save(server)
+            shop.commit_job("lost", delay="1h", unique="b")
+            await shop.send()
+            await restore(server, snapshot if has_loss else None)
+            shop.commit_job("new", delay="1h", unique="c")
+            await shop.send()
+            assert shop.app.health()["outbox"]["sent"] == 3 + has_loss
+    [key] = server.command("KEYS", "*:delayed_batches")
+    assert server.command("HLEN", key) == 3
+
+
+async def test_a_lost_cancellation_is_named_with_the_repair(server: Server, shop: Shop) -> None:
+    await shop.send("a:1")
+    shop.commit_job("kept", delay="1h")
+    await shop.send()
+    snapshot = save(server)
+    job_id = shop.commit_job("cancelled", delay="1h", result=True)
+    await shop.send()
+    assert await shop.app.job(job_id).cancel()
+    await restore(server, snapshot)
+    await until(lambda: shop.app.health()["outbox"]["sent"] == 4, 30)
+    [trouble] = [each for each in shop.app.connection._troubles.list_lasting() if each.cause == RESENT]
+    assert "cancel them again" in trouble.remedy
+    assert await shop.app.job(job_id).cancel()
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+@pytest.mark.parametrize("has_loss", [True, False])
+async def test_a_key_ends_with_its_last_event_if_a_failover_brings_an_earlier_row_back(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, has_loss: bool
+) -> None:
+    async def fail_over(self: repairs.Repairs, _: Any) -> None:
+        patch.undo()
+        if has_loss:
+            with shop.engine.begin() as db:
+                db.exec_driver_sql("INSERT INTO redbroker_outbox OVERRIDING SYSTEM VALUE TABLE replica")
+        await self._rows._sql.run("SELECT 1 / 0")
+
+    with shop.engine.begin() as db:
+        shop.outbox.add(db, shop.orders, "a:1", key="a")
+        db.exec_driver_sql("CREATE TABLE replica AS TABLE redbroker_outbox")
+    await shop.send()
+    with monkeypatch.context() as patch:
+        patch.setattr(repairs.Repairs, "keep", fail_over)
+        await shop.send("a:2")
+    assert await shop.read() == ["a:1", "a:2"] * (2 if has_loss else 1)
+
+
 async def test_only_lost_deadlines_and_jobs_are_sent_again(
     server: Server, shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
