@@ -6,6 +6,7 @@ outbox.py, inbox.py                   `app.outbox(…)`, and `app.inbox(…)` wi
 inbox_marks.py                        the one statement that marks events as handled
 handler_transaction.py                runs a handler with `inbox=`; transaction_sends.py stores what it sends
 group_watch.py, group_return.py       notice that the database has gone back, and follow it: see checkpoints.py
+queue_watch.py                        notices that for a queue, and names the command that runs its jobs again
 job_transaction.py                    lets it run a job
 batch_transaction.py                  lets it run a batch; held_events.py inserts the sends of one together
 send_ids.py                           the ids of what it sends, which are the same after a restore

@@ -5,7 +5,8 @@
     group/topic/number    that of the checkpoint    its commit
 
 Both statements also look for the *proof*: rows that handlers have committed to the inbox since the last checkpoint. A
-failover can lose these, and still have that checkpoint.
+failover can lose these, and still have that checkpoint. A row of `is_new` or of a job may lie in a tenant's database,
+or be rolled back. So it is looked for only if the server is no longer the one that has got it.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ import functools
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from types import MappingProxyType
 from typing import NamedTuple
 
 from redbroker.base.troubles import Troubles
@@ -26,25 +28,32 @@ from redbroker.features.outbox.database import Database, Statements
 from redbroker.features.outbox.inbox_marks import DATABASE_ROW
 from redbroker.features.outbox.table_schema import ON_SHARED_INBOX
 
+type Proof = Mapping[str, int]
+"""Has the id of each row, and that of the server on which it need not be looked for, or `NO_SERVER`."""
+
+NO_SERVER = 0
+NO_PROOF: Proof = MappingProxyType({})
 PROOF_ROW = "proof"
+SERVER_ROW = "server"
 ROWS_AT_ONCE = 200
 OVERDUE_S = 1.0
 """When a checkpoint has waited for so long, new calls wait for it."""
 CREATE_DATABASE_ID = f"""INSERT INTO redbroker_groups (id, stamp, progress) VALUES ('{DATABASE_ROW}', ?, '')
     ON CONFLICT DO NOTHING"""
-COUNT_PROOF = "SELECT count(*) FROM redbroker_inbox WHERE id IN ?"
+HAS_PROOF = "(SERVER_ID = ? OR (SELECT count(*) FROM redbroker_inbox WHERE id IN ?) = ?)"
 LOAD = f"""SELECT id, stamp, progress FROM redbroker_groups WHERE id IN ?
-    UNION ALL SELECT '{PROOF_ROW}', ({COUNT_PROOF}), ''{ON_SHARED_INBOX}"""
+    UNION ALL SELECT '{SERVER_ROW}', SERVER_ID, ''
+    UNION ALL SELECT '{PROOF_ROW}', CAST({HAS_PROOF} AS integer), ''{ON_SHARED_INBOX}"""
 NEW_ROW = "(CAST(? AS text), CAST(? AS bigint), CAST(? AS bigint), CAST(? AS text))"
 STORE = f"""INSERT INTO redbroker_groups (id, stamp, progress)
     SELECT column1, column3, column4 FROM (VALUES {{rows}}) AS new_rows
     WHERE column2 <= COALESCE((SELECT stamp FROM redbroker_groups AS old_rows WHERE old_rows.id = column1), 0)
         AND (SELECT stamp FROM redbroker_groups WHERE id = '{DATABASE_ROW}') = ?
-        AND ({COUNT_PROOF}) = ?
+        AND {HAS_PROOF}
     ORDER BY column1
     ON CONFLICT (id) DO UPDATE SET progress = excluded.progress, stamp = CASE
         WHEN excluded.stamp > redbroker_groups.stamp THEN excluded.stamp ELSE redbroker_groups.stamp + 1 END
-    RETURNING id, stamp{ON_SHARED_INBOX}"""
+    RETURNING id, stamp, SERVER_ID{ON_SHARED_INBOX}"""
 """Each new row has its id, the stamp that the table must have, the new stamp, and the progress."""
 
 
@@ -88,6 +97,8 @@ class CheckpointRows:
         self._statements = FirstInPool(database)
         self._running_stores: dict[asyncio.Event, float] = {}  # when each has begun, by the event of its end
         self._user_count = 0
+        self.server_id = NO_SERVER
+        """That of the server which has run the last statement."""
 
     @contextlib.asynccontextmanager
     async def use(self) -> AsyncIterator[None]:
@@ -115,17 +126,18 @@ class CheckpointRows:
         """Give the database a random id, unless it has one. Its dumps and replicas then have the same."""
         await self.table.run(self._statements, CREATE_DATABASE_ID, secrets.randbits(48))
 
-    async def load(self, row_ids: Collection[str], proof: Collection[str] = ()) -> StoredState | None:
+    async def load(self, row_ids: Collection[str], proof: Proof = NO_PROOF) -> StoredState | None:
         """Return the checkpoints with these ids, and whether the inbox has all rows of `proof`."""
-        rows = await self.table.run(self._statements, LOAD, [DATABASE_ROW, *row_ids], list(proof))
+        rows = await self.table.run(self._statements, LOAD, [DATABASE_ROW, *row_ids], *_list_arguments(proof))
         if rows is None:
             return None
         stamps = {row_id: stamp for row_id, stamp, _ in rows}
         checkpoints = {row_id: Checkpoint.decode(stamp, progress) for row_id, stamp, progress in rows if progress}
-        return StoredState(stamps.get(DATABASE_ROW), checkpoints, has_proof=stamps[PROOF_ROW] == len(proof))
+        self.server_id = stamps[SERVER_ROW]
+        return StoredState(stamps.get(DATABASE_ROW), checkpoints, has_proof=bool(stamps[PROOF_ROW]))
 
     async def store(
-        self, database_id: int, checkpoints: Mapping[str, NextCheckpoint], proof: Collection[str]
+        self, database_id: int, checkpoints: Mapping[str, NextCheckpoint], proof: Proof
     ) -> dict[str, int] | None:
         """Store checkpoints by id, and return their stamps. It leaves out those for which the database is too old."""
         stamps: dict[str, int] = {}
@@ -135,10 +147,12 @@ class CheckpointRows:
                 needed_stamp, checkpoint = checkpoints[row_id]
                 values += [row_id, needed_stamp, checkpoint.stamp, checkpoint.encode()]
             sql = _build_store(len(row_ids))
-            rows = await self._run_store(sql, *values, database_id, list(proof), len(proof))
+            rows = await self._run_store(sql, *values, database_id, *_list_arguments(proof))
             if rows is None:
                 return None
-            stamps.update(rows)
+            for row_id, stamp, server_id in rows:
+                stamps[row_id] = stamp
+                self.server_id = server_id
         return stamps
 
     async def wait_for_overdue_store(self) -> None:
@@ -157,6 +171,13 @@ class CheckpointRows:
         finally:
             del self._running_stores[ended]
             ended.set()
+
+
+def _list_arguments(proof: Proof) -> tuple[int, list[str], int]:
+    """Return the arguments of `HAS_PROOF`."""
+    server_ids = set(proof.values())
+    server_id = server_ids.pop() if len(server_ids) == 1 else NO_SERVER
+    return server_id, list(proof), len(proof)
 
 
 @functools.cache

@@ -1,7 +1,7 @@
 """Runs one statement on a synchronous connection of Django or SQLAlchemy, in the SQL of its database and driver.
 
 Statements have `?` for an argument, `IN ?` for a list, and `NOW_MS` for the time of the database. `STRINGS ?` is a
-table with the strings of a list in its column `value`.
+table with the strings of a list in its column `value`. `SERVER_ID` changes when the server restarts, or is replaced.
 """
 
 import contextlib
@@ -18,11 +18,13 @@ from redbroker.features.outbox.drivers import read_cursor
 DIALECTS = {
     "postgresql": {
         "NOW_MS": "CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)",
+        "SERVER_ID": "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)",
         "IN ?": "= ANY(?)",
         "STRINGS ?": "unnest(CAST(? AS text[])) AS strings (value)",
     },
     "sqlite": {
         "NOW_MS": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
+        "SERVER_ID": "1",
         "IN ?": "IN (SELECT value FROM json_each(?))",
         "STRINGS ?": "json_each(?)",
     },

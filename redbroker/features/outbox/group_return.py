@@ -66,9 +66,9 @@ COPY = (
 )
 NO_TABLES = "The tables of the inbox are missing, or a restore has not completed them."
 RESTORED_FIX = (
-    "If the database was not restored, look for a failover. Effects outside of it may happen twice. If it lacks the"
-    " changes of jobs, stop the service, and run `redbroker group seek QUEUE --to @TIME` with a time before the backup."
-    " When it has caught up, repeat the erasures since the backup."
+    "If the database was not restored, look for a failover, or a preview with a copy. These may happen twice: outside"
+    " effects, jobs and tasks without an inbox, events with the time or a random value, and a batch's sends for no"
+    " single record. When it has caught up, repeat the erasures since the backup."
 )
 GAP_FIX = "If a backup of Redis or their sender still has these records, send them again."
 

@@ -5,7 +5,7 @@
     no traffic ──► a few looks after the last commit, and after any statement of ours has failed
 
 If one of these fails, the member leaves, and `group_return.py` decides what follows. A handler that calls `is_new`
-has its own transactions, which are neither guarded nor a proof. Its group runs no statement until it has called that.
+has its own transactions, which are not guarded. Its group runs no statement until it has called that.
 """
 
 import asyncio
@@ -22,10 +22,16 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.features.outbox.added_tables import is_lack_of
-from redbroker.features.outbox.checkpoint_rows import CheckpointRows, NextCheckpoint
+from redbroker.features.outbox.checkpoint_rows import NO_SERVER, CheckpointRows, NextCheckpoint, Proof
 from redbroker.features.outbox.checkpoints import Checkpoint, Seal, add_seal, hash_group, parse_seal, split_metadata
 from redbroker.features.outbox.database import Database, describe_error
-from redbroker.features.outbox.inbox_marks import CURRENT_GUARD, MissingRowError, OtherDatabaseError, TransactionGuard
+from redbroker.features.outbox.inbox_marks import (
+    CURRENT_GUARD,
+    CURRENT_USER_ROWS,
+    MissingRowError,
+    OtherDatabaseError,
+    TransactionGuard,
+)
 from redbroker.features.outbox.recent_rows import Witnesses
 from redbroker.features.outbox.repeated_dead_letters import RepeatedDeadLetters
 
@@ -52,7 +58,7 @@ class WatchedPartition:
     first_offset: int
     has_own_checkpoint: bool = False
     witnesses: Witnesses = field(default_factory=Witnesses)
-    proof: set[str] = field(default_factory=set)
+    proof: dict[str, int] = field(default_factory=dict)
 
 
 class GroupWatch:
@@ -193,7 +199,14 @@ class GroupWatch:
             await self._check()
         if self.is_leaving:
             await asyncio.Event().wait()
-        return await run_handler()
+        server_id = self._rows.server_id
+        if self._database_id is None:
+            return await run_handler()
+        row_ids: list[str] = []
+        with CURRENT_USER_ROWS.set(row_ids):
+            result = await run_handler()
+        watched.proof.update(dict.fromkeys(row_ids, server_id))
+        return result
 
     async def _check_before_call(self, watched: WatchedPartition) -> bool:
         """Do what `_check` does. But a partition that has never been watched runs even if our statements fail.
@@ -215,8 +228,8 @@ class GroupWatch:
         for row in guard.committed_rows:
             watched.witnesses.add(key, row)
             if row.is_new and guard.witness_id is not None:  # it was committed later, and so vouches for its witness
-                watched.proof.discard(guard.witness_id)
-            watched.proof.add(row.id)
+                watched.proof.pop(guard.witness_id, None)
+            watched.proof[row.id] = NO_SERVER
 
     async def _stop_watching_tenants(self) -> None:
         """Stop watching if our own statements still reach our database, and only a handler has reached another one."""
@@ -294,7 +307,7 @@ class GroupWatch:
             watched = partitions[partition]
             watched.seal = seal._replace(stamp=stamp, first_stamp=seal.first_stamp or stamp)
             watched.has_own_checkpoint = True
-            watched.proof -= proof
+            watched.proof = {row_id: server_id for row_id, server_id in watched.proof.items() if row_id not in proof}
         self._return.is_in_doubt = self.is_leaving
         self._plan_looks()
         return True
@@ -396,5 +409,5 @@ class GroupWatch:
         self._wake.set()
 
 
-def _collect_proof(partitions: Mapping[TopicPartition, WatchedPartition]) -> set[str]:
-    return {row_id for watched in partitions.values() for row_id in watched.proof}
+def _collect_proof(partitions: Mapping[TopicPartition, WatchedPartition]) -> Proof:
+    return {row_id: server_id for watched in partitions.values() for row_id, server_id in watched.proof.items()}

@@ -20,7 +20,7 @@ from redbroker.features.outbox.connection import SqlConnection
 from redbroker.features.outbox.database import AsyncTransaction
 from redbroker.features.outbox.database_probe import add_database
 from redbroker.features.outbox.handler_transaction import TransactionalHandler
-from redbroker.features.outbox.inbox_marks import ID_LENGTH, Mark, insert_marks, is_marked
+from redbroker.features.outbox.inbox_marks import CURRENT_USER_ROWS, ID_LENGTH, Mark, insert_marks, is_marked
 from redbroker.features.outbox.libraries import create_database
 from redbroker.features.outbox.lost_events import report_late_send
 from redbroker.features.outbox.send_ids import SendIds
@@ -35,8 +35,10 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.client.types import ConsumerRecord
     from redbroker.features.jobs.app.worker import Target
+    from redbroker.features.jobs.storage.store import QueueStore
     from redbroker.features.outbox.group_watch import GroupWatch
     from redbroker.features.outbox.inbox_groups import InboxGroups
+    from redbroker.features.outbox.queue_watch import QueueWatch
 
 log = logging.getLogger(__name__)
 
@@ -115,11 +117,23 @@ class Inbox:
         self, subscription: Subscription, connection: ClientConnection, consumer: Consumer
     ) -> GroupWatch:
         """Return what ties the commits of a new runner to this database."""
+        return self._find_groups(connection).create_watch(subscription, consumer)
+
+    def _watch_queue(self, queue: str, connection: ClientConnection, store: QueueStore) -> QueueWatch:
+        """Return what notices for a new runner that this database lacks finished jobs."""
+
+        def make_row_id(record: ConsumerRecord) -> str:
+            return self._make_mark(Job(record, attempt=1)).row_id
+
+        return self._find_groups(connection).create_queue_watch(queue, store, make_row_id)
+
+    def _find_groups(self, connection: ClientConnection) -> InboxGroups:
+        """Return what the runners of this inbox share on a connection. The first call creates it."""
         from redbroker.features.outbox.inbox_groups import InboxGroups  # a process that only sends needs none
 
         if self._groups is None or self._groups.engine is not connection.engine:
             self._groups = InboxGroups(self._declared, connection, self._database, self._keep_ms)
-        return self._groups.create_watch(subscription, consumer)
+        return self._groups
 
     def _wrap_job(self, target: Target) -> Callable[..., Any]:
         """Return a function that runs a job in a transaction. Raises TypeError if it does not fit the database."""
@@ -141,9 +155,13 @@ class Inbox:
         if isinstance(event, Job):  # with the row for its position, a process of 0.12.0 recognises it, too
             mark = mark._replace(reserved_ids=mark.earlier_ids)
         call = CURRENT_CALL.get()
+        user_rows = CURRENT_USER_ROWS.get()
 
         def insert(connection: SqlConnection) -> bool:
             is_new = bool(insert_marks(self._database.schema, connection, [mark], self._keep_ms, is_shared=False))
+            has_row = is_new or not mark.earlier_ids  # with earlier ids, it is unknown which row the inbox has
+            if user_rows is not None and has_row and not self._database.schema.known_layout.has_tenant_tables:
+                user_rows.append(mark.row_id)
             if not is_new:
                 self._count_skip(event, call, calls_is_new=True)
             elif call is not None:

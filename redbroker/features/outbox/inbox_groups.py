@@ -1,16 +1,20 @@
 """What the groups of one inbox share while their app runs, and what outlasts the runners of each."""
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.features.outbox.checkpoint_rows import CheckpointRows
 from redbroker.features.outbox.group_return import GroupReturn
 from redbroker.features.outbox.group_watch import GroupWatch
+from redbroker.features.outbox.queue_watch import QueueWatch
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.client.connection import Connection
     from redbroker.client.consumer.consumer import Consumer
+    from redbroker.client.types import ConsumerRecord
+    from redbroker.features.jobs.storage.store import QueueStore
     from redbroker.features.outbox.database import Database
 
 
@@ -37,6 +41,14 @@ class InboxGroups:
             rows=self._rows,
             group_return=self._returns[subscription],
             databases=self._databases,
+        )
+
+    def create_queue_watch(
+        self, queue: str, store: QueueStore, make_row_id: Callable[[ConsumerRecord], str]
+    ) -> QueueWatch:
+        """Return the watch for a new runner of a queue."""
+        return QueueWatch(
+            queue, store, self._rows, troubles=self._troubles, databases=self._databases, make_row_id=make_row_id
         )
 
     @property

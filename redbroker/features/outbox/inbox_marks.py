@@ -71,6 +71,8 @@ class TransactionGuard:
 
 
 CURRENT_GUARD = ContextVar[TransactionGuard | None]("redbroker_transaction_guard", default=None)
+CURRENT_USER_ROWS = ContextVar[list[str] | None]("redbroker_user_rows", default=None)
+"""Gets the ids of the rows that `is_new` inserts or finds during a call of a handler."""
 
 
 class Mark(NamedTuple):

@@ -1,6 +1,7 @@
 """A group returns to where its database is, and is refused with another database or with a copy."""
 
 import asyncio
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,10 +14,11 @@ from redbroker.admin.erasure import erasing
 from redbroker.app.handlers.commit import finished_retries
 from redbroker.features.outbox import group_return, group_watch, inbox_cleaner
 from redbroker.settings.config import Settings
-from tests.features.outbox.billing_service import Billing, Books, get_key
+from tests.features.outbox.billing_service import BOOKINGS, Billing, Books, get_key
 from tests.features.outbox.test_group_watch import books as books
 from tests.features.outbox.test_group_watch import list_warnings
 from tests.features.outbox.test_repairs import restore, save
+from tests.support.clusters import a_cluster
 from tests.support.command import as_json_in_process
 from tests.support.kafka_port import serving
 from tests.support.servers import Server, free_port
@@ -67,6 +69,35 @@ async def test_a_stopped_service_returns_and_says_so(
     assert problem["severity"] == "info"
     assert "dropped" not in problem["effect"]
     assert "repeat the erasures" in problem["remedy"]
+
+
+async def test_sends_that_differ_after_a_restore_are_new_events_and_the_problem_names_them(
+    valkey: Server, books: Books
+) -> None:
+    app = RedBroker(valkey.url)
+    outbox = app.outbox(books.engine)
+    invoices = app.topic("invoices", value=int)
+    ids: dict[str, set[str]] = {"equal": set(), "time": set()}
+
+    @app.topic("orders", key=str, value=int).subscribe(group="billing", inbox=app.inbox(books.engine))
+    def book(number: int, ctx: Context) -> None:
+        ctx.db.execute(BOOKINGS.insert(), {"number": number})
+        ids["equal"].add(outbox.add(ctx.db, invoices, number))
+        ids["time"].add(outbox.add(ctx.db, invoices, time.time_ns()))
+
+    async with app:
+        await app.send("orders", 0, key="0")
+        await books.wait_for([0])
+    backup = books.save()
+    async with app:
+        await app.send("orders", 1, key="1")
+        await books.wait_for([0, 1])
+    books.restore(backup)
+    async with app:
+        await books.wait_for([0, 1])
+    assert (len(ids["equal"]), len(ids["time"])) == (2, 3)
+    [problem] = await find_problems(valkey.url, "has gone back")
+    assert "the time or a random value" in str(problem)
 
 
 async def test_records_that_retention_has_deleted_are_listed(
@@ -235,6 +266,30 @@ async def test_a_preview_is_refused(
             await books.wait_for(range(40))
     assert preview.calls == []
     assert sorted(production.calls) == list(range(40))
+
+
+async def test_the_original_gets_what_a_copy_has_taken_while_no_member_ran(
+    valkey: Server, books: Books, preview_books: Books, caplog: pytest.LogCaptureFixture
+) -> None:
+    await Billing(valkey.url, books.engine, partitions=1).run_once(range(5), books)
+    preview_books.restore(books.save())
+    await Billing(valkey.url, preview_books.engine, partitions=1).run_once(range(5, 10), preview_books)
+    await Billing(valkey.url, books.engine, partitions=1).run_once(range(10, 15), books)
+    [line] = list_warnings(caplog)
+    assert "so it handles the records orders:0:5 to 9 again" in line
+
+
+async def test_a_group_returns_on_a_redis_cluster(books: Books) -> None:
+    with a_cluster(2, 0) as cluster:
+        async with Billing(cluster.url, books.engine, partitions=4).running() as billing:
+            await billing.send(range(10))
+            await billing.wait_for_commits(10)
+            backup = books.save()
+            await billing.send(range(10, 20))
+            await billing.wait_for_commits(20)
+            books.restore(backup)
+            await billing.send(range(20, 25))
+            await books.wait_for(range(25))
 
 
 async def test_a_dump_keeps_the_group_and_a_seek_begins_anew(

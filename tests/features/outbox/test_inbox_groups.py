@@ -4,12 +4,17 @@ One whose handler calls `is_new` follows its database, too. A handler that uses 
 """
 
 import asyncio
+import contextvars
+import sqlite3
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 
-from redbroker import KafkaError, RedBroker
+from redbroker import Context, KafkaError, RedBroker
+from redbroker.app.handlers import committer
+from redbroker.features.outbox import group_watch
 from tests.admin.reports.problems.test_left_behind import find
 from tests.features.outbox.billing_service import Billing, Books
 from tests.features.outbox.test_group_watch import books as books
@@ -18,6 +23,7 @@ from tests.features.outbox.test_repairs import restore, save
 from tests.features.outbox.test_repairs import server as server
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.system.faults.restores.stores import Database
 
 pytestmark = pytest.mark.slow
 
@@ -51,6 +57,53 @@ async def test_a_running_group_returns_at_its_next_commit(valkey: Server, books:
         await billing.send(range(20, 25))
         await until(lambda: len(books.read()) >= 25)
     assert sorted(books.read()) == list(range(25))
+
+
+@pytest.mark.parametrize("has_loss", [True, False])
+async def test_a_failover_between_two_commits(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, has_loss: bool
+) -> None:
+    with Database() as database:
+        books = Books(sa.make_url(database.url), poolclass=sa.NullPool)
+        async with Billing(valkey.url, books.engine, partitions=1, calls_is_new=True).running() as billing:
+            await billing.send(range(5))
+            await billing.wait_for_commits(5)
+            may_commit = asyncio.Event()
+            monkeypatch.setattr(committer.Committer, "_wait_for_next_commit", lambda _: may_commit.wait())
+            monkeypatch.setattr(group_watch, "LOOKS_S", ())
+            await billing.send([5])  # ends the wait that has begun
+            await billing.wait_for_commits(6)
+            copy = await asyncio.to_thread(database.copy_files) if has_loss else None
+            await billing.send(range(6, 10))
+            await books.wait_for(range(10))
+            await asyncio.to_thread(database.promote_copy, copy or await asyncio.to_thread(database.copy_files))
+            monkeypatch.undo()
+            may_commit.set()
+            await billing.wait_for_commits(10)
+            assert books.read() == list(range(10))
+    assert len(billing.calls) == (14 if has_loss else 10)
+    assert any("its database has gone back" in line for line in list_warnings(caplog)) == has_loss
+
+
+async def test_rows_in_the_database_of_a_tenant_are_no_loss(
+    valkey: Server, books: Books, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    tenant_books = Books(tmp_path / "tenant.db", poolclass=sa.NullPool)
+    path = contextvars.ContextVar("path", default=books.engine.url.database)
+    engine = sa.create_engine("sqlite://", creator=lambda: sqlite3.connect(path.get()), poolclass=sa.NullPool)
+    billing = Billing(valkey.url, engine, partitions=1, calls_is_new=True)
+
+    @billing.app.around_handler
+    async def choose_tenant(_: Context) -> AsyncIterator[None]:
+        with path.set(tenant_books.engine.url.database):
+            yield
+
+    async with billing.app:
+        for number in range(3):
+            await billing.send([number])
+            await billing.wait_for_commits(number + 1)
+    assert billing.calls == tenant_books.read() == [0, 1, 2]
+    assert list_warnings(caplog) == []
 
 
 async def test_a_preview_is_refused(valkey: Server, books: Books, tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ from redbroker.features.jobs.app.sets.keeper import SetKeeper
 from redbroker.features.jobs.app.signature import Signature, UnknownCall
 from redbroker.features.jobs.app.soft_timeout import limit_test_thread
 from redbroker.features.jobs.app.start_rule import GiveBack
-from redbroker.features.jobs.app.worker import ONLY
+from redbroker.features.jobs.app.worker import ONLY, InboxWatch, JobInbox
 from redbroker.features.jobs.rules.expiry import EXPIRED_RESULT, read_expiry_ms
 from redbroker.features.jobs.rules.option_levels import ResolvedOptions, read_time_limits
 from redbroker.features.jobs.rules.records import (
@@ -124,6 +124,7 @@ class Callee:
     stats: Attempts
     answers: Answers
     has_inbox: bool
+    inbox_watch: InboxWatch | None
 
 
 class JobProcessor:
@@ -141,6 +142,7 @@ class JobProcessor:
         outages: JobOutages,
         failures: Failures,
         shown_names: Mapping[str, str],
+        inbox_watches: Mapping[JobInbox | None, InboxWatch],
     ) -> None:
         self._failures = failures
         self._shown_names = shown_names
@@ -177,6 +179,7 @@ class JobProcessor:
                 stats=reporter.stats_by_function[name],
                 answers=target.answers,
                 has_inbox=target.inbox is not None,
+                inbox_watch=inbox_watches.get(target.inbox),
             )
         self._callees_by_prefix = {
             callee.signature.value_prefix: callee for callee in self._callees.values() if callee.signature
@@ -339,6 +342,8 @@ class JobProcessor:
         if result is not SKIPPED:
             callee.stats.add(self._now_s() - began_s)
             self._failures.success_counts[self._shown_names[callee.name]] += 1
+            if callee.inbox_watch is not None:
+                callee.inbox_watch.note_commit(record)
         if self._outages.paces:
             is_skipped = self._counts.inbox_skipped != earlier_skip_count  # that does not show that an outage is over
             self._outages.note_answer(job, callee.name, success=None if is_skipped else call)

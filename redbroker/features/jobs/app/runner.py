@@ -54,7 +54,7 @@ from redbroker.features.jobs.app.replying.request_calls import RequestCalls
 from redbroker.features.jobs.app.reporter import LimitReporter, Reporter
 from redbroker.features.jobs.app.scheduler import Scheduler
 from redbroker.features.jobs.app.stores import get_queue_store
-from redbroker.features.jobs.app.worker import ONLY
+from redbroker.features.jobs.app.worker import ONLY, InboxWatch, JobInbox
 from redbroker.features.jobs.rules.records import RESERVED_HEADERS
 from redbroker.features.jobs.storage.limits import WHOLE_QUEUE, Limit
 from redbroker.features.jobs.storage.parts import JobParts
@@ -123,6 +123,7 @@ class QueueRunner(Runner):
         # Each step uses the parts of those before it. A part that needs a later one gets a method of this class.
         self._set_up_membership(sender.config.client_id, instance.service_name)
         self._set_up_outages(create_probes())
+        self._set_up_inbox_watches(instance)
         self._set_up_processor(instance, sender, hooks, processes)
         decoder = BatchDecoder(sender.config.batch_bytes_max)
         job_log = JobLog(engine.log, decoder)
@@ -187,6 +188,14 @@ class QueueRunner(Runner):
             owner=self.failed_work.owner,
         )
 
+    def _set_up_inbox_watches(self, instance: RunningInstance) -> None:
+        """Create the parts that notice a restore. The Redis of a test is always new, and Apache Kafka has no stamps."""
+        self._inbox_watches: dict[JobInbox | None, InboxWatch] = {}
+        if instance.under_test or self._store.has_only_kafka_apis:
+            return
+        for inbox in {target.inbox for target in self._worker.targets.values() if target.inbox is not None}:
+            self._inbox_watches[inbox] = inbox._watch_queue(self.queue.name, instance.connection, self._store)
+
     def _set_up_processor(
         self, instance: RunningInstance, sender: Sender, hooks: Sequence[Hook], processes: OwnProcesses
     ) -> None:
@@ -213,6 +222,7 @@ class QueueRunner(Runner):
             outages=self._job_outages,
             failures=self.failed_work,
             shown_names=self._shown_names,
+            inbox_watches=self._inbox_watches,
         )
         self._request_calls = RequestCalls(
             self.queue.name,
@@ -511,7 +521,8 @@ class QueueRunner(Runner):
         report_task = start(self.reporter.run())
         presence_task = start(self._membership.presence.run())
         limit_tasks = [] if self._limiter is None else [start(self._limiter.run())]
-        lasting_tasks = [renew_task, reply_task, report_task, presence_task, *limit_tasks]
+        watch_tasks = [start(watch.run(), stops=False) for watch in self._inbox_watches.values()]
+        lasting_tasks = [renew_task, reply_task, report_task, presence_task, *limit_tasks, *watch_tasks]
         return [*self._taking_tasks, *lasting_tasks, *self._background_tasks]
 
     def _confirm_work(self) -> None:
@@ -647,4 +658,6 @@ class QueueRunner(Runner):
                 if self._limiter is not None:
                     await self._limiter.exchange()  # gives the permits back
                 await self.reporter.report()
+                for watch in self._inbox_watches.values():
+                    await watch.finish()
         await self._locks.close()
