@@ -14,7 +14,6 @@ OTHER = number_order(1.5, slot=1)
 GONE = number_order(3.0)
 """Of the first customer. The shop has lost it."""
 ORDERS = [FIRST, OTHER, SECOND]
-JOB = {"f": "job", "type": "ok", "at": 20.0, "order": SECOND}
 
 
 def build_ending(*history: Op, events: dict[str, list[int]] | None = None, **effects: list[int]) -> Ending:
@@ -57,10 +56,7 @@ def test_a_customer_orders_only_for_a_while() -> None:
         *((build_ending(events=None, **{name: [FIRST, OTHER]}), "effect-missing") for name in EFFECTS),
         *((build_ending(events=None, **{name: [*ORDERS, FIRST]}), "effect-doubled") for name in EFFECTS),
         (build_ending(booked=[*ORDERS, GONE, GONE]), "effect-doubled"),
-        (build_ending(JOB, restore("billing", 10, 30), confirmed=[FIRST, OTHER]), "effect-missing"),
-        (build_ending(JOB, restore("shop", 25, 30), confirmed=[FIRST, OTHER]), "effect-missing"),
-        (build_ending(JOB, restore("shop", 10, 15), confirmed=[FIRST, OTHER]), "effect-missing"),
-        (build_ending(JOB, restore("shop", 10, 30), booked=[FIRST, OTHER]), "effect-missing"),
+        (build_ending(restore("shop", 10, 30), confirmed=[FIRST, OTHER]), "effect-missing"),
         (build_ending(invoiced=[SECOND, OTHER, FIRST]), "out-of-order"),
         (build_ending(booked=[SECOND, OTHER, FIRST]), "out-of-order"),
         (build_ending(events={"billed": [FIRST, SECOND, FIRST]}), "wrong-last-value"),
@@ -71,6 +67,7 @@ def test_a_customer_orders_only_for_a_while() -> None:
         (build_ending(restore("ledger", 10, 30), listing("dropped:billing:restored")), "false-report"),
         (build_ending(listing("failing:shop:resent"), restore("redis", 10, 50)), "false-report"),
         (build_ending(restore("redis", 10, 30), listing("failing:shop:older loss")), "false-report"),
+        (build_ending(restore("redis", 10, 30), listing("dropped:confirmations:lost jobs")), "false-report"),
         (build_ending(note("catch-up", "fail", name="trim", count=1, example=[])), "not-repaired"),
         (build_ending(note("process", "exit", process="shop-1")), "needs-person"),
         (build_ending(note("process", "hang", process="shop-1")), "needs-person"),
@@ -102,9 +99,3 @@ def test_the_checker_finds_each_anomaly_and_no_other(ending: Ending, anomaly: st
 )
 def test_the_checker_accepts_what_only_looks_wrong(ending: Ending) -> None:
     assert not check(ending).findings
-
-
-def test_only_a_restore_of_its_database_may_undo_a_finished_job() -> None:
-    verdict = check(build_ending(JOB, restore("shop", 10, 30), confirmed=[FIRST, OTHER]))
-    assert verdict.valid
-    assert verdict.tolerated() == {"job-finished": 1}

@@ -12,7 +12,7 @@ unreported         the list of problems says what was repaired, and that events 
 false-report       it reports no loss of a store that has lost nothing, and no loss beyond the repair of one store
 needs-person       no process ends by itself or fails to stop, each outbox gets empty, and the command succeeds
 
-One loss is tolerated, as `job-finished`: a job had finished, and a restore of its database has undone its effect.
+If a restore has undone a finished job, the list of problems must say so. A person then runs `group seek`.
 """
 
 from collections import Counter
@@ -25,15 +25,14 @@ from tests.system.faults.verdict import Verdict
 EFFECTS = ("invoiced", "booked", "reminded", "confirmed")
 ORDERED_EFFECTS = ("invoiced", "booked")
 ORDERED_EVENTS = ("placed", "billed")
-JOB_COMMIT_S = 2.0
-"""A job commits within so long after it has noted its call."""
 GROUP_COMMIT_S = 5.0
 """A group commits a record within so long after it has read it."""
 RESTORED = "restored"
 RESENT = "resent"
 OLDER_LOSS = "older loss"
 NEW_CLUSTER = "new cluster"
-"""These four end the ids of problems, after the name of a group or service."""
+LOST_JOBS = "lost jobs"
+"""These five end the ids of problems, after the name of a group, queue or service."""
 
 Op = dict[str, Any]
 
@@ -76,28 +75,13 @@ def find_missing(ending: Ending) -> set[tuple[str, int]]:
     missing = set()
     for name in EFFECTS:
         orders = ending.kept_orders - set(ending.effects.get(name, ()))
-        if name == "confirmed":
-            orders -= find_undone_jobs(ending)
         missing |= {(name, order) for order in orders}
     return missing
-
-
-def find_undone_jobs(ending: Ending) -> set[int]:
-    """Return the orders whose job has run in a period that the database of the shop has lost."""
-    jobs = ending.select("job", "ok")
-    orders = set()
-    for restore in ending.select("restore", "ok"):
-        if restore["store"] == "shop":
-            orders |= {job["order"] for job in jobs if restore["since"] - JOB_COMMIT_S < job["at"] < restore["at"]}
-    return orders
 
 
 def check_effects(ending: Ending, verdict: Verdict) -> None:
     for name, order in sorted(find_missing(ending)):
         verdict.add("effect-missing", True, f"{order} is not {name}")
-    unconfirmed = ending.kept_orders - set(ending.effects.get("confirmed", ()))
-    for order in sorted(unconfirmed & find_undone_jobs(ending)):
-        verdict.add("job-finished", False, f"{order} is not confirmed")
     for name in EFFECTS:
         for order, count in Counter(ending.effects.get(name, ())).items():
             if count > 1:
@@ -172,6 +156,7 @@ def list_needed_restores(problem_id: str) -> set[str]:
     _, _, subject = problem_id.partition(":")
     name, _, cause = subject.partition(":")
     stores_by_cause = {RESTORED: {name}, RESENT: {"redis"}, NEW_CLUSTER: {"redis"}, OLDER_LOSS: {name, "redis"}}
+    stores_by_cause[LOST_JOBS] = {"shop"}
     return stores_by_cause.get(cause, set())
 
 

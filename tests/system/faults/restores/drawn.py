@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from tests.system.faults.restores.checker import NEW_CLUSTER, RESENT, RESTORED
+from tests.system.faults.restores.checker import LOST_JOBS, NEW_CLUSTER, RESENT, RESTORED
 from tests.system.faults.restores.services import SERVICES
 from tests.system.faults.restores.stage import Stage
 
@@ -45,7 +45,8 @@ def restore_dump(service: str, stage: Stage, dice: Random) -> None:
 
 def restore_dump_stopped(service: str, stage: Stage, dice: Random) -> None:
     """The service is stopped, and its new processes find a new server with an earlier dump."""
-    copy = stage.make_copy(service)
+    with stage.databases[service].locked_inbox():
+        copy = stage.make_copy(service)
     work_on(stage, dice)
     with stage.stopped(service):
         stage.databases[service].restore_on_new_server(copy.data)
@@ -198,6 +199,7 @@ DATABASE_LOSSES = {
     "old-dump": restore_old_dump,
     "last-commits": lose_last_commits,
 }
+SHOP_LOSSES = [f"{name}-shop" for name in DATABASE_LOSSES]
 LOSSES: dict[str, Fault] = {
     **{f"{name}-{service}": partial(cause, service) for name, cause in DATABASE_LOSSES.items() for service in SERVICES},
     "snapshot": restore_snapshot,
@@ -219,6 +221,7 @@ TWINS: dict[str, Fault] = {
 RESTORES = LOSSES | TWINS
 PROBLEMS = {
     **{f"{name}-{service}": f"{service}:{RESTORED}" for name in ("dump", "stopped-dump") for service in READERS},
+    **dict.fromkeys(("dump-shop", "stopped-dump-shop"), f"confirmations:{LOST_JOBS}"),
     **dict.fromkeys(("snapshot", "stopped-snapshot", "empty-backup"), f"shop:{RESENT}"),
 }
 """For the faults that lose something for certain: the end of the id that the list of problems must have afterwards."""

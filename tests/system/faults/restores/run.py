@@ -1,6 +1,7 @@
 """One run: faults follow each other in a drawn order, and after each, the services must catch up by themselves."""
 
 import logging
+import math
 import shutil
 import time
 from collections.abc import Iterable
@@ -9,7 +10,7 @@ from random import Random
 
 from tests.system.faults.history import read_history
 from tests.system.faults.restores.checker import Ending, find_missing
-from tests.system.faults.restores.drawn import PROBLEMS, READERS, RESTORES, TWINS
+from tests.system.faults.restores.drawn import PROBLEMS, READERS, RESTORES, SHOP_LOSSES, TWINS
 from tests.system.faults.restores.services import SERVICES
 from tests.system.faults.restores.stage import Setup, Stage
 from tests.system.faults.verdict import Verdict
@@ -23,6 +24,7 @@ LAST_ORDER_S = 5.0
 """A run that has failed waits only so long for the orders that are under way."""
 NEW_ORDERS = 12
 """So many orders after a fault show that the services work again."""
+SEEK_S = 10.0
 POLL_S = 0.5
 REMOTE_EVERY = 3
 
@@ -64,7 +66,7 @@ def cause_fault(stage: Stage, name: str, dice: Random, catch_up_s: float) -> boo
     stage.history.add("fault", "invoke", name=name)
     RESTORES[name](stage, dice)
     stage.history.add("fault", "ok", name=name)
-    has_caught_up = catch_up(stage, name, catch_up_s)
+    has_caught_up = catch_up(stage, name, catch_up_s, may_seek=name in SHOP_LOSSES)
     if name in TWINS:
         events = {"events_before": events_before, "events_after": stage.redis.read_events()}
         stage.history.add("twin", "ok", name=name, since=since_s, sent_orders=sent_orders, **events)
@@ -73,13 +75,17 @@ def cause_fault(stage: Stage, name: str, dice: Random, catch_up_s: float) -> boo
     return has_caught_up
 
 
-def catch_up(stage: Stage, name: str, timeout_s: float, new_orders: int = NEW_ORDERS) -> bool:
+def catch_up(
+    stage: Stage, name: str, timeout_s: float, new_orders: int = NEW_ORDERS, *, may_seek: bool = False
+) -> bool:
     """Wait until all orders so far and some new ones have their effects. Note in the history if they do not.
 
     The timeout counts from the last progress, because the backlog after an old copy grows with the length of the run.
+    With `may_seek`, a person looks at the list of problems when nothing but jobs has been missing for a while.
     """
     began_s = time.monotonic()
     first_order = stage.number_next_order()
+    seek_s = began_s + SEEK_S if may_seek else math.inf
     while True:
         time.sleep(POLL_S)
         stage.note_ended_processes()
@@ -91,6 +97,10 @@ def catch_up(stage: Stage, name: str, timeout_s: float, new_orders: int = NEW_OR
             log.info("caught up in %.1f s", time.monotonic() - began_s)
             stage.history.add("catch-up", "ok", name=name)
             return True
+        if time.monotonic() > seek_s and {effect for _, effect in missing} == {"confirmed"}:
+            stage.run_jobs_again()
+            began_s = time.monotonic()
+            seek_s = math.inf
         if time.monotonic() > find_last_progress_s(ending, began_s, last_order) + timeout_s:
             stage.history.add("catch-up", "fail", name=name, count=len(missing), example=missing[:3])
             return False

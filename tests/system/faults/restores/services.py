@@ -147,7 +147,6 @@ class Shop(Service):
 
     def _confirm(self, db: Any, order: int) -> None:
         db.execute(insert_effect("confirmed", order))
-        self.history.add("job", "ok", order=order)
 
 
 class Billing(Service):

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from tests.support.servers import free_port, wait_until
 from tests.system.faults.history import History
 from tests.system.faults.mishaps.stage import STOP_S, end_at_once
+from tests.system.faults.restores.checker import LOST_JOBS
 from tests.system.faults.restores.orders import number_order
 from tests.system.faults.restores.services import DEPLOYMENT_VARIABLE, SERVICES, Deployment
 from tests.system.faults.restores.stores import Database, Redis
@@ -147,10 +148,16 @@ class Stage:
         output = result.stdout + result.stderr
         self.history.add("command", "fail" if result.returncode else "ok", output=output)
 
-    def read_problems(self, expected: str = "") -> None:
-        """Note the ids in the list of problems. With `expected`, first wait for one that ends so."""
+    def run_jobs_again(self) -> None:
+        """Do what the problem about lost jobs says, if it is listed."""
+        if any(id_.endswith(LOST_JOBS) for id_ in self.read_problems()):
+            with self.stopped("shop"):
+                self.run_command("group", "seek", "confirmations", "--to", "start", "--yes")
+
+    def read_problems(self, expected: str = "") -> list[str]:
+        """Note and return the ids in the list of problems. With `expected`, first wait for one that ends so."""
         if self._setup.version != TODAY:
-            return
+            return []
         deadline_s = time.monotonic() + LISTED_S
         while True:
             report, _ = json.JSONDecoder().raw_decode(self.run_command("doctor", "--format=json"))
@@ -160,6 +167,7 @@ class Stage:
                 break
             time.sleep(1)
         self.history.add("problems", "ok" if is_listed else "fail", expected=expected, ids=ids)
+        return ids
 
     def run_command(self, *words: str) -> str:
         """Run a command of `redbroker` on Redis, and return its output."""

@@ -4,6 +4,7 @@ import contextlib
 import json
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from tests.system.faults.mishaps.databases import effects, tables
 
 DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
 SAVE_S = 30.0
+BEHIND_S = 1.0
 PAUSE_MS = 600_000
 """The kill of the server ends the pause."""
 RESTORE_ATTEMPTS = 20
@@ -48,6 +50,14 @@ class Database(Postgres):
         """Let all handlers wait during the block, as a migration does."""
         with self._engine.begin() as db:
             db.execute(text("LOCK TABLE effects IN EXCLUSIVE MODE"))
+            yield
+
+    @contextlib.contextmanager
+    def locked_inbox(self) -> Iterator[None]:
+        """Let all that uses the inbox wait, and fall behind, so that a copy has orders whose jobs finish after it."""
+        with self._engine.begin() as db:
+            db.execute(text("LOCK TABLE redbroker_inbox IN EXCLUSIVE MODE"))
+            time.sleep(BEHIND_S)
             yield
 
     def dump(self) -> bytes:
