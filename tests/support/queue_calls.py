@@ -32,6 +32,8 @@ ARGUMENTS = {
     "delay_ms": 0,
     "unique": "",
     "findable": True,
+    "database": 1,
+    "stamp": 0,
     "purpose": "",
     "offset": -1,
     "function": "f",

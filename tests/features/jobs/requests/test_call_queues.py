@@ -57,7 +57,8 @@ async def test_a_prefix_is_enough_for_each_call_and_none_reaches_another_team(wo
         (
             Permission.READ_GROUP,
             "shop.jobs",
-            {"create", "read", "find", "now_ms", "scheduled", "read_set", "read_members", *ASKING, *SENDING},
+            {"create", "read", "find", "read_unique", "now_ms", "scheduled", "read_set", "read_members"}
+            | {*ASKING, *SENDING},
         ),
     ],
 )
