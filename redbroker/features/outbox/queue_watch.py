@@ -95,7 +95,8 @@ class QueueWatch:
         """Store the checkpoint of the last jobs."""
         if self._proof:
             async with self._rows.use():
-                await self._try_to_compare()
+                if not await self._try_to_compare():
+                    await self._try_to_compare()  # a failover has ended the connection
 
     async def _compare_with_retries(self) -> None:
         for delay_s in RETRIES_S:
