@@ -7,6 +7,7 @@ The two are in different slots. So each change schedules a check soon after it, 
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 CHECK_DELAY_MS = 60_000
 """How long after a change a hash is checked: the change has arrived by then. Also the delay after a failed check."""
+BUSY_S = 30.0
+"""One scheduled check covers all changes of a busy hash for so long."""
 ROUND_S = 2.0
 IDLE_S = 60.0
 AT_ONCE = 200
@@ -39,6 +42,8 @@ class Expiry:
         """Called with each error for which a hash is skipped."""
         # Hashes that could not be added to `deadlines`.
         self._unscheduled: set[bytes] = set()
+        self._busy_keys: set[bytes] = set()  # a check of each is scheduled for after `_busy_until_s`
+        self._busy_until_s = 0.0
 
     def track_expiry(self, key: bytes, shortest_ms: int) -> int:
         """Decide how a hash expires, and return the argument `held` for the script that is about to write it.
@@ -60,6 +65,18 @@ class Expiry:
         no_claim = ""
         self._change_deadlines(key, no_claim, check_in_ms).add_done_callback(remember_failure)
         return 1
+
+    def track_busy_expiry(self, key: bytes) -> int:
+        """Return `held` as `track_expiry` does, for a hash that changes all the time. Most calls schedule no check."""
+        if not self._pressure.evictable:
+            return 0
+        now_s = time.monotonic()
+        if now_s >= self._busy_until_s:
+            self._busy_keys.clear()
+            self._busy_until_s = now_s + BUSY_S
+        if key not in self._busy_keys and self.track_expiry(key, CHECK_DELAY_MS):
+            self._busy_keys.add(key)
+        return int(key in self._busy_keys)
 
     async def run(self) -> None:
         """Delete expired hashes at intervals. Never returns.
@@ -96,8 +113,7 @@ class Expiry:
         """
         # Claiming the due hashes keeps other processes from checking them for a while. `claim` identifies this claim.
         claim, *due_keys = await self._change_deadlines(claim_max=AT_ONCE)
-        calls = [self._storage.run(script("end_held"), (key,), (), fail_fast=True) for key in due_keys]
-        replies = await asyncio.gather(*calls, return_exceptions=True)
+        replies = await asyncio.gather(*map(self._delete_if_expired, due_keys), return_exceptions=True)
         changes: list[Argument] = []
         for key, left_ms in zip(due_keys, replies, strict=True):
             if isinstance(left_ms, int):  # after an error, the hash is due again when the claim ends
@@ -107,6 +123,15 @@ class Expiry:
         if changes:
             await self._change_deadlines(*changes)
         return len(due_keys)
+
+    async def _delete_if_expired(self, key: bytes) -> object:
+        """Delete a hash at its time, with the keys that end with it. Return the milliseconds that it has left."""
+        reply = await self._storage.run(script("end_held"), (key,), (), fail_fast=True)
+        if not isinstance(reply, bytes):
+            return reply
+        base, _, _ = key.rpartition(b":")
+        other_keys = [base + b":" + name for name in reply.split()]
+        return await self._storage.run(script("end_held"), (key, *other_keys), (), fail_fast=True)
 
     def _change_deadlines(self, *changes: Argument, claim_max: int = 0) -> asyncio.Future[Any]:
         """Change when hashes are checked for expiry, and claim up to `claim_max` hashes that are due.

@@ -14,7 +14,9 @@ from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health.expiry import Expiry
 from redbroker.engine.log.offset_ranges import take_resend_lease
+from redbroker.features.jobs.rules.tickets import build_ticket
 from redbroker.features.jobs.storage.parts import JobParts
+from redbroker.features.jobs.storage.redis_store import RedisStore
 from redbroker.settings.config import Settings
 from tests.engine.health.test_pressure import put
 from tests.engine.transactions.test_markers import TransactionalProducer
@@ -34,13 +36,11 @@ MAY_BE_EVICTED = {
     r"\{meta\}:maintainer.*": ("elect.lua", "another process may be elected, and two that maintain do no harm"),
     r"\{deleted:\d+\}:producers": ("delete_partition.lua", "saves an old producer one retry in a new topic"),
     r"\{g:unused\}:offset_transactions": ("end_offsets.lua", "the group has no offsets that a late call could undo"),
-    r"\{r:requests:.*\}:.*": (
-        "request_tickets.lua send_requests.lua take_requests.lua",
-        "the caller of a request gets a timeout, as after a failover",
-    ),
 }
 """Keys, the file that gives them an expiry, and why their loss changes no stored result."""
 DEADLINES = "rb:{meta}:deadlines"
+CALLER = "c" * 16
+REPLIER = "r" * 16
 
 
 @pytest.fixture(scope="module")
@@ -126,3 +126,52 @@ async def test_a_change_during_a_look_is_not_forgotten(engine: Engine, server: S
     await engine.part(JobParts).results.store("j", b"=")
     await expiry._change_deadlines(name, claim, 0)
     assert server.command("ZRANGE", DEADLINES, 0, -1) == [name]
+
+
+async def leave_requests(store: RedisStore) -> tuple[str, str]:
+    """Fill all keys of requests, as processes do that die. Return the tickets of one with a reply, and one in line."""
+    now_ms, _ = await store.send_requests(CALLER, 1, {}, [], [])
+    answered, refused = (build_ticket("normal", now_ms, now_ms + 30_000, CALLER, number) for number in (1, 2))
+    await store.send_requests(CALLER, 2, {answered: b"first", refused: b"second"}, [], [])
+    await store.take_requests(REPLIER, 1, 2, 0, [], [], {})
+    await store.take_requests(REPLIER, 2, 0, 0, [], [], {refused: "0" * 8})
+    await store.send_replies(CALLER, {answered: b"=1"}, 30_000)
+    return answered, refused
+
+
+async def test_an_eviction_neither_loses_nor_repeats_a_request(engine: Engine, server: Server) -> None:
+    store = RedisStore(engine, "work")
+    answered, waiting = await leave_requests(store)
+    server.command("SET", "cached", 1, "EX", 3_600)
+    server.command("CONFIG", "SET", "maxmemory", 1)
+    assert server.command("GET", "cached") is None
+    server.command("CONFIG", "SET", "maxmemory", 0)
+    await store.send_requests(CALLER, 2, {answered: b"first"}, [], [])  # repeated after a lost connection
+    assert list((await store.take_requests(REPLIER, 3, 2, 0, [], [], {})).bodies) == [waiting]
+    assert await store.read_replies(CALLER, []) == {answered: b"=1"}
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+async def test_the_keys_of_requests_end_at_their_time(engine: Engine, server: Server, is_over: bool) -> None:
+    await leave_requests(RedisStore(engine, "work"))
+    await engine.storage.call(DEADLINES.encode(), "PING")
+    for name in server.command("ZRANGE", DEADLINES, 0, -1):
+        left_s = int(server.command("HGET", name, "ends")) / 1000 - int(server.command("TIME")[0])
+        assert 30 < left_s < 62
+        if is_over:
+            server.command("HSET", name, "ends", "1 ")
+    await look(engine, server)
+    assert len(server.command("KEYS", "rb:{r:*")) == (0 if is_over else 7)
+
+
+async def test_the_keys_of_requests_follow_a_change_of_the_policy(engine: Engine, server: Server) -> None:
+    store = RedisStore(engine, "work")
+    now_ms, _ = await store.send_requests(CALLER, 1, {}, [], [])
+    for number, policy in enumerate(["noeviction", "volatile-lru"] * 2, start=1):
+        server.command("CONFIG", "SET", "maxmemory-policy", policy)
+        await engine.pressure.check()
+        ticket = build_ticket("normal", now_ms, now_ms + 600_000 // number, CALLER, number)
+        await store.send_requests(CALLER, number, {ticket: b"body"}, [], [])
+        ttls_s = [server.command("TTL", key) for key in server.command("KEYS", "rb:{r:*")]
+        assert len(ttls_s) == 4
+        assert all(ttl_s > 570 if policy == "noeviction" else ttl_s == -1 for ttl_s in ttls_s)

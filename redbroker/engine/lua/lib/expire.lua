@@ -20,3 +20,10 @@ local function expire(hash, ttl_ms, held)
   redis.call('HSET', hash, 'ends', string.format('%.0f ', clock() + ttl_ms) .. read_stamp(hash))
   redis.call('PERSIST', hash)
 end
+
+-- Lets a key of any type expire with a hash that has `ttl_ms` left. If `held` is 1, the hash must name it in its field
+-- `ends_with`.
+local function expire_with_hash(key, ttl_ms, held)
+  if held ~= 1 then return redis.call('PEXPIRE', key, ttl_ms) end
+  redis.call('PERSIST', key)
+end

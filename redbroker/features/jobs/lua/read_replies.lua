@@ -10,10 +10,13 @@ local BYTES_MAX = 1048576
 if received ~= '' then redis.call('HDEL', replies, unpack(split_tickets(received))) end
 local result = {}
 local result_bytes = 0
-for index, ticket in ipairs(redis.call('HKEYS', replies)) do
-  if index > count_max or result_bytes >= BYTES_MAX then break end
-  local reply = redis.call('HGET', replies, ticket)
-  result[2 * index - 1], result[2 * index] = ticket, reply
-  result_bytes = result_bytes + #reply
+for _, ticket in ipairs(redis.call('HKEYS', replies)) do
+  if #result >= 2 * count_max or result_bytes >= BYTES_MAX then break end
+  if ticket ~= 'ends' then
+    local reply = redis.call('HGET', replies, ticket)
+    result[#result + 1] = ticket
+    result[#result + 1] = reply
+    result_bytes = result_bytes + #reply
+  end
 end
 return result

@@ -3,7 +3,7 @@
 -- The message has `<ticket><size> <reply>` for each. If they are large, it is empty, and the caller reads them.
 --
 -- KEYS     replies
--- ARGV     keep_ms:int
+-- ARGV     keep_ms:int held:int
 -- REST     ticket reply
 -- RETURNS  done
 -- USES     allow_when_full request_tickets
@@ -23,6 +23,6 @@ for index = REST, #ARGV, 2 do
 end
 allow_when_full(replies) -- no new request is accepted then, and their callers remove them
 redis.call('HSET', replies, unpack(ARGV, REST))
-keep_for(replies, keep_ms + KEPT_MS)
+keep_for(replies, keep_ms + KEPT_MS, held)
 redis.call('SPUBLISH', replies, table.concat(parts))
 return 1

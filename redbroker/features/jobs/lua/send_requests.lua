@@ -9,7 +9,7 @@
 -- gets an empty body, so that it never starts. It stays in line: the process that drops it learns of the overload.
 --
 -- KEYS     line bodies deadlines limit_names replies last_call
--- ARGV     number new ended late
+-- ARGV     number new ended late held:int
 -- REST     body
 -- RETURNS  now_ms stage...
 -- USES     clock allow_when_full request_tickets
@@ -35,18 +35,12 @@ local function add(tickets)
     last_deadline = math.max(last_deadline, deadline_of(ticket))
   end
   local keep_ms = last_deadline - now + KEPT_MS
-  redis.call('SET', last_call, number, 'PX', string.format('%d', keep_ms))
+  redis.call('HSET', last_call, 'call', number)
+  keep_for(last_call, keep_ms, held)
   redis.call('HSET', bodies, unpack(fields))
   redis.call('ZADD', line, unpack(positions))
   redis.call('ZADD', deadlines, unpack(ends))
-  local ttl_ms = redis.call('TTL', deadlines) * 1000
-  if ttl_ms < keep_ms then
-    ttl_ms = keep_ms + KEPT_MS
-    for _, key in ipairs({bodies, deadlines, limit_names}) do
-      redis.call('PEXPIRE', key, string.format('%d', ttl_ms))
-    end
-  end
-  redis.call('PEXPIRE', line, string.format('%d', ttl_ms)) -- it is gone whenever it is empty
+  keep_queue_for(line, bodies, deadlines, limit_names, keep_ms, held)
   redis.call('SPUBLISH', line, 'new')
 end
 
@@ -60,7 +54,7 @@ local function time_out(ticket)
   return 'waiting'
 end
 
-local last_number = string.match(redis.call('GET', last_call) or '0', '^%d+') + 0
+local last_number = string.match(redis.call('HGET', last_call, 'call') or '0', '^%d+') + 0
 if new ~= '' and number + 0 > last_number then add(split_tickets(new)) end
 if ended ~= '' or late ~= '' or last_number == 0 then -- most calls are spared this
   remove(redis.call('ZRANGEBYSCORE', deadlines, '0', string.format('%d', now - KEPT_MS), 'LIMIT', '0', SWEPT_MAX))

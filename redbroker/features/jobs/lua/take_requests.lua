@@ -11,7 +11,7 @@
 -- only one, and none if the name is among `full`, each between spaces. So they do not hold up other requests.
 --
 -- KEYS     line bodies deadlines limit_names last_call
--- ARGV     number count:int hurry_ms:int awaited full
+-- ARGV     number count:int hurry_ms:int awaited full held:int
 -- REST     ticket limit_name
 -- RETURNS  now_ms waiting_count dropped_count hurry_ms tickets_and_bodies
 -- USES     clock allow_when_full request_tickets
@@ -35,16 +35,14 @@ end
 
 local function put_back()
   allow_when_full(bodies)
-  local keep_ms = redis.call('TTL', deadlines) * 1000
   for index = REST, #ARGV, 2 do
     local ticket = ARGV[index]
     if redis.call('HEXISTS', bodies, ticket) == 1 then
       redis.call('ZADD', line, position_of(ticket), ticket)
       redis.call('HSET', limit_names, ticket, ARGV[index + 1])
+      keep_queue_for(line, bodies, deadlines, limit_names, 1, held, true)
     end
   end
-  keep_for(line, keep_ms)
-  keep_for(limit_names, keep_ms)
   redis.call('SPUBLISH', line, 'back') -- other processes may have found the line empty
 end
 
@@ -115,11 +113,11 @@ local function remember_call()
   local last_deadline = now
   for _, ticket in ipairs(taken) do last_deadline = math.max(last_deadline, deadline_of(ticket)) end
   for index = REST, #ARGV, 2 do last_deadline = math.max(last_deadline, deadline_of(ARGV[index])) end
-  local keep_ms = string.format('%d', last_deadline - now + KEPT_MS)
-  redis.call('SET', last_call, number .. ' ' .. table.concat(taken), 'PX', keep_ms)
+  redis.call('HSET', last_call, 'call', number .. ' ' .. table.concat(taken))
+  keep_for(last_call, last_deadline - now + KEPT_MS, held)
 end
 
-local last_number, last_taken = string.match(redis.call('GET', last_call) or '0', '^(%d+) ?(.*)$')
+local last_number, last_taken = string.match(redis.call('HGET', last_call, 'call') or '0', '^(%d+) ?(.*)$')
 if number == last_number then
   for _, ticket in ipairs(split_tickets(last_taken)) do add_to_result(ticket, redis.call('HGET', bodies, ticket)) end
 elseif number + 0 > last_number + 0 then

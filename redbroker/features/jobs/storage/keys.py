@@ -26,7 +26,9 @@ Requests to a queue: rb:{r:requests:QUEUE}:NAME. All expire. `rules/tickets.py` 
     deadlines         sorted set  the tickets in `bodies`, by their deadline
     limit_names       hash        ticket -> the limit that has refused it
     replies:ADDRESS   hash        ticket -> the reply, for one caller. Also a channel
-    last_call:ADDRESS string      the number of a process's last call, and the tickets that it has taken with that
+    last_call:ADDRESS hash        call -> the number of a process's last call, and the tickets that it has taken
+
+    If Redis evicts keys, the hashes also have the fields of engine/lua/end_held.lua.
 """
 
 

@@ -42,10 +42,13 @@ class RedisRequests:
         self, address: str, number: int, new: Mapping[str, bytes], ended: Sequence[str], late: Sequence[str]
     ) -> tuple[int, list[Stage]]:
         keys = self._request_keys
+        last_call = keys.last_call(address)
+        held = 0
         if new:
             await self._engine.pressure.require_memory(keys.line)
-        used_keys = *keys.shared, keys.replies(address), keys.last_call(address)
-        arguments: list[Argument] = [number, "".join(new), "".join(ended), "".join(late), *new.values()]
+            held = self._track_expiry(last_call)
+        used_keys = *keys.shared, keys.replies(address), last_call
+        arguments: list[Argument] = [number, "".join(new), "".join(ended), "".join(late), held, *new.values()]
         now_ms, *stages = await self._run_at_once("send_requests", used_keys, arguments)
         return now_ms, [stage.decode() for stage in stages]
 
@@ -64,18 +67,21 @@ class RedisRequests:
         if is_paused:
             count = 0
             awaited = ()
-        arguments: list[Argument] = [number, count, hurry_ms, "".join(awaited), f" {' '.join(full)} "]
+        last_call = keys.last_call(address)
+        held = self._track_expiry(last_call)
+        arguments: list[Argument] = [number, count, hurry_ms, "".join(awaited), f" {' '.join(full)} ", held]
         for ticket_and_name in returned.items():
             arguments += ticket_and_name
-        reply = await self._run_at_once("take_requests", (*keys.shared, keys.last_call(address)), arguments)
+        reply = await self._run_at_once("take_requests", (*keys.shared, last_call), arguments)
         now_ms, waiting_count, dropped_count, hurry_ms, bodies = reply
         return TakenRequests(now_ms, waiting_count, dropped_count, hurry_ms, bodies=parse_hash(count_reply(bodies)))
 
     async def send_replies(self, address: str, replies: Mapping[str, bytes], keep_ms: int) -> None:
-        arguments: list[Argument] = [keep_ms]
+        key = self._request_keys.replies(address)
+        arguments: list[Argument] = [keep_ms, self._engine.expiry.track_busy_expiry(key)]
         for ticket_and_reply in replies.items():
             arguments += ticket_and_reply
-        await self._run_at_once("send_replies", (self._request_keys.replies(address),), arguments)
+        await self._run_at_once("send_replies", (key,), arguments)
 
     async def read_replies(self, address: str, received: Sequence[str]) -> dict[str, bytes]:
         arguments = "".join(received), REQUESTS_PER_CALL_MAX
@@ -87,6 +93,11 @@ class RedisRequests:
         channel = self._request_keys.find_watched(address)
         with self._engine.notifications.listening(channel, on_message):
             await asyncio.Future()
+
+    def _track_expiry(self, last_call: bytes) -> int:
+        """Return the argument `held` of a script that writes the keys of the queue, and the last call of a process."""
+        expiry = self._engine.expiry
+        return expiry.track_busy_expiry(self._request_keys.bodies) and expiry.track_busy_expiry(last_call)
 
     def _run_at_once(self, name: str, keys: tuple[bytes, ...], arguments: Sequence[Argument]) -> PendingReply:
         """Run a script without waiting for other commands of this iteration of the event loop."""
