@@ -88,7 +88,7 @@ class KeyReporter:
         """Carry out the requests of operators, store a report for them of the keys that wait after failures, and pause.
 
         Operators ask to try such keys now, or to make dead letters of their records. The answers count the outcomes.
-        Another round follows while keys wait, a request is unfinished, or an answer is not stored, also after an error.
+        Another round follows while keys wait, a request is unfinished, or a report or an answer is not stored yet.
         """
         self._is_due.clear()
         if self._executor.waiting_key_count:
@@ -101,6 +101,8 @@ class KeyReporter:
                 await self._store_report(membership.member_id)
             except KafkaError as error:
                 log.debug("Group %r: its waiting keys cannot be reported: %s", self._group, error)
+                if error.retriable:
+                    self.wake()
         if self._requests.is_busy or self._requests.answers != self._stored_answers:
             self.wake()
         await asyncio.sleep(REFRESH_S)
