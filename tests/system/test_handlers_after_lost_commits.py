@@ -1,11 +1,13 @@
 """A process with `exactly_once` reports its lost commits, also if it will not handle their partition again."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from redbroker import Connection, RedBroker
 from redbroker.app.handlers.commit import partition_notes
+from redbroker.app.handlers.rebalances import Rebalances
 from redbroker.client.consumer import lost_commits
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.memory.storage import MemoryStorage
@@ -93,6 +95,40 @@ async def test_those_of_a_partition_that_another_member_has_now_are_reported(
                 await delete(connection, KEYS.offsets)
             await asyncio.sleep(3 * lost_commits.CHECK_S)
             assert caplog.text.count(f"{partition}: Redis {REPORT}") == int(is_lost)
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+async def test_the_next_owner_does_not_hide_a_loss_around_the_last_commit(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_lost: bool, moment: str
+) -> None:
+    monkeypatch.setattr(MemoryStorage, "cluster", True)  # so the results outlive their commit
+    url = VirtualRedis(monkeypatch).url
+    on_revoked = Rebalances.on_revoked
+
+    async def lose_commits(rebalances: Rebalances, partitions: Any) -> None:
+        if is_lost and moment == "before":
+            await delete(first, KEYS.offsets)
+        await on_revoked(rebalances, partitions)
+        if is_lost and moment == "after":
+            await delete(first, KEYS.offsets)
+        revoked.extend(partitions)
+
+    revoked: list[Any] = []
+    async with Connection(url) as first, Connection(url) as second:
+        await orders(first, partitions=2)
+        async with billing(first):
+            await bill_both_partitions(first)
+            with monkeypatch.context() as patch:
+                patch.setattr(Rebalances, "on_revoked", lose_commits)
+                async with billing(second):
+                    await asyncio.sleep(3 * lost_commits.CHECK_S)
+                    [moved] = revoked
+                    patch.undo()
+        async with reader(first, "invoices") as invoices:
+            stored = await invoices.getmany(timeout_ms=1_000)
+    assert len(stored) == (3 if is_lost and moment == "after" else 2)
+    assert caplog.text.count(f"{moved}: Redis has lost the commit of offset 1") == int(is_lost)
+    assert ("stored twice" in caplog.text) == (is_lost and moment == "after")
 
 
 @pytest.mark.parametrize("has_journal", [False, True])

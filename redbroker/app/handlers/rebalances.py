@@ -118,6 +118,7 @@ class Rebalances(RebalanceListener):
                 raise
             log.warning(LAST_COMMIT_FAILED, self._name, error)
         else:
+            await self._commits.repeat_lost_commits(revoked)
             self._warn_of_repeats(revoked)
             await self._deleted_topics.check_revoked(revoked)
         finally:

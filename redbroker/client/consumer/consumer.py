@@ -256,7 +256,7 @@ class Consumer:
         if self.commits.lost is not None:
             self._fetcher.check_commits = self.commits.lost.check
             self.commits.check_truncation = self._fetcher.check_truncation
-            self._start_task("lost commits", self.commits.lost.run())
+            self._start_task("lost commits", self.commits.lost.run(self.membership.epoch_changed))
         self._start_task("membership", self.membership.run())
 
     async def unsubscribe(self) -> None:

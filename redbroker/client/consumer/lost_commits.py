@@ -17,8 +17,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from redbroker.base.background import cancel_and_wait, start_own_task
 from redbroker.base.errors import KafkaError
-from redbroker.base.periodic import sleep_to_tick
+from redbroker.base.periodic import repeat, sleep_to_tick
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.commit_reach import CommitReach, measure_reach
 from redbroker.client.consumer.stored_results import StoredResults
@@ -115,15 +116,31 @@ class LostCommits:
         if topic := self._commits.get_topic(partition):
             self._last_commits[partition] = KnownCommit(topic.id, position)
 
-    async def run(self) -> None:
-        """Check the commits of all assigned and given up partitions every `CHECK_S`, until cancelled."""
-        while True:
-            await sleep_to_tick(CHECK_S)
-            try:
-                await self.check(list(self._partitions))
-            except KafkaError as error:
-                log.debug("Group %r: its commits will be checked later: %s", self._group, error)
-            await self.check_given_up()
+    async def run(self, epoch_changed: asyncio.Event) -> None:
+        """Check the commits of all assigned and given up partitions every `CHECK_S`, until cancelled.
+
+        Given up partitions are also checked at each new member epoch. Their next owner can begin then, and its commits
+        soon hide a loss.
+        """
+        watch = repeat("The check of given up partitions", self.check_given_up, CHECK_S, wake_up=epoch_changed)
+        watching = start_own_task(watch)
+        try:
+            while True:
+                await sleep_to_tick(CHECK_S)
+                try:
+                    await self.check(list(self._partitions))
+                except KafkaError as error:
+                    log.debug("Group %r: its commits will be checked later: %s", self._group, error)
+        finally:
+            await cancel_and_wait(watching)
+
+    async def check_revoked(self, revoked: Collection[TopicPartition]) -> None:
+        """With transactions, repeat the lost commits of partitions before their next owner begins, if that is safe."""
+        if self._always_handles_again:
+            return
+        unreported = [partition for partition in revoked if partition in self._last_commits]
+        with contextlib.suppress(KafkaError):  # `check_given_up` then reports a loss
+            await self.check(unreported)
 
     async def check_given_up(self, leaving: Collection[TopicPartition] = ()) -> None:
         """Report the lost commits of the partitions that the member no longer has, or is `leaving`.

@@ -114,6 +114,8 @@ class Membership:
         self.last_error: KafkaError | None = None
         self.transaction_lock = asyncio.Lock()
         """Held while a transaction with the id and epoch of this member is stored."""
+        self.epoch_changed = asyncio.Event()
+        """Set at each new epoch: the group then knows which partitions this member has given up."""
         self._wakeup = Wakeup()
         self._presence = MemberPresence(
             engine,
@@ -319,6 +321,7 @@ class Membership:
             log.info("Group %r: joined as member %s.", self.group, self.member_id)
         if response.member_epoch != self.epoch:
             self._presence.check_soon()  # members may have joined, whose processes it must watch
+            self.epoch_changed.set()
         self.epoch = response.member_epoch
         self.reconciled = response.reconciled
         self.last_error = None

@@ -227,6 +227,10 @@ class SubscriptionCommits:
                 self.partitions.setdefault(partition, OwnedPartition(offset, Deliveries(NO_DELIVERIES)))
         return {partition: owned.offset for partition, owned in self.partitions.items()}
 
+    async def repeat_lost_commits(self, revoked: Collection[TopicPartition]) -> None:
+        """Repeat the commits of these partitions that the group has lost, if their results would be stored twice."""
+        await self._lost_commits.check_revoked(revoked)
+
     async def report_lost_commits(self, leaving: Collection[TopicPartition]) -> None:
         """Log it if the group has lost commits of these partitions, or of those that were given up earlier."""
         await self._lost_commits.check_given_up(leaving)
