@@ -36,6 +36,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         untimed          "<ms> <offset>": no batch before this offset has a timestamp; the janitor saw them at this time
         write_times      "<offset>:<written>:<ms> …", newest first: stream tasks appended from this offset until this
                          time. These batches age from then on, see lua/lib/write_times.lua
+        late_times       the same for other batches of idempotent producers with old timestamps. Retention ignores it
         duplicates       duplicates of idempotent producers, counted so that WAIT covers the reply to them
         delays           delayed records that were ever stored; it numbers them, see lua/lib/delayed.lua
         events           the id of the last delayed event, see lua/store_events.lua

@@ -787,10 +787,14 @@ class Log:
         return await gather_results(trim_one(topic, index, offset) for topic, index, offset in targets)
 
     async def open_partitions(self, topic: Topic, first: int = 0) -> None:
-        """Create the logs of a new topic, or of its partitions from `first` on. Existing logs are kept."""
+        """Create the logs of a new topic, or of its partitions from `first` on. Existing logs are kept.
+
+        An added partition may have existed before, in writes that Redis has lost. Its topic id is then the same, so
+        only its leader epoch can show readers that the log is new.
+        """
         for indexes in split_into_chunks(range(first, topic.partitions), OPEN_AT_ONCE):
             chunks = split_into_chunks(indexes, STEP_LOGS)
-            await asyncio.gather(*(self.partitions.open_all(topic, chunk) for chunk in chunks))
+            await asyncio.gather(*(self.partitions.open_all(topic, chunk, again=first > 0) for chunk in chunks))
 
     async def drop_partitions(self, topic: Topic) -> None:
         """Delete the logs of a deleted topic. Those of a newer topic with the same name are kept."""

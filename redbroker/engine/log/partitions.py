@@ -320,15 +320,15 @@ class Partitions:
     async def open(self, topic: Topic, partition_index: int, *, again: bool = False) -> bool:
         """Create an empty log if this topic has none for the partition, and return whether it was created.
 
-        Pass `again` if the log should have existed already. It then gets a leader epoch from the clock instead of 1, so
+        Pass `again` if the log may have existed already. It then gets a leader epoch from the clock instead of 1, so
         that clients notice that the log has changed.
         """
         keys = _list_keys_to_clear(self.get(topic, partition_index).keys)
         args = (topic.hex, topic.created_ms, int(again))
         return bool(await run_with_share_keys(self._storage, script("open_partition"), keys, args))
 
-    async def open_all(self, topic: Topic, indexes: Sequence[int]) -> None:
-        """Create the missing logs of up to `STEP_LOGS` partitions.
+    async def open_all(self, topic: Topic, indexes: Sequence[int], *, again: bool) -> None:
+        """Create the missing logs of up to `STEP_LOGS` partitions. `open` explains `again`.
 
         On a single server, one call creates all new logs of a full chunk. The others are opened one by one.
         """
@@ -337,11 +337,11 @@ class Partitions:
             for index in indexes:
                 all_keys += _list_keys_to_clear(PartitionKeys(self._prefix, TopicPartition(topic.name, index)))
             keys_per_partition = len(all_keys) // len(indexes)
-            args = (topic.hex, topic.created_ms, keys_per_partition)
+            args = (topic.hex, topic.created_ms, int(again), keys_per_partition)
             with contextlib.suppress(KafkaError):  # the single calls below then succeed, or raise the error
                 created = await self._storage.run(script("open_new_partitions"), tuple(all_keys), args)
                 indexes = [index for index, is_new in zip(indexes, created, strict=True) if not is_new]
-        await asyncio.gather(*(self.open(topic, index) for index in indexes))
+        await asyncio.gather(*(self.open(topic, index, again=again) for index in indexes))
 
     async def reopen(self, partition: Partition) -> None:
         """Create the missing log of a partition: from the bucket if possible, or else empty, with a warning.

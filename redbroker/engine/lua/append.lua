@@ -54,6 +54,7 @@
 local PUBLISHED_BYTES_MAX = 2048
 local MANY_SUBSCRIBERS = 8
 local EXACT_MAX = 2 ^ 53
+local LATE_S = 30 -- a batch that begins with an older timestamp is late, see lib/write_times.lua
 
 -- 1. Read the state, and check the topic and the replicas. `first` is the log start offset of a tiered partition.
 local id, stored_rid, stored_epoch, old_end, start, old_written, old_batches, largest, time, bumped, first =
@@ -103,7 +104,7 @@ largest = largest + 0
 time = time + 0
 local appended, appended_bytes, duplicates = 0, 0, 0
 local promised = 0
-local time_at, now
+local time_at, now, is_late
 local results = {}
 
 -- 4. Check the state of the transaction. A marker that has nothing to end is not appended.
@@ -141,7 +142,8 @@ end
 -- 6. Check the sequence of each batch, and append it. This loop runs for every batch, so it stays tight.
 for i = REST, #ARGV do
   local batch = ARGV[i]
-  local delta, _, max_timestamp, high, low, producer_epoch, first_sequence = struct.unpack(HEADER, batch, 24)
+  local delta, first_timestamp, max_timestamp, high, low, producer_epoch, first_sequence =
+    struct.unpack(HEADER, batch, 24)
   local last = log_end + delta
   -- `verdict` is 'next', 'duplicate' or the name of an error. `earlier` has the stored batches of the producer, or the
   -- first offset of a duplicate. `known` is the stored entry of the producer.
@@ -176,6 +178,7 @@ for i = REST, #ARGV do
         .. 'jobs, so pass its offset): redbroker topic trim TOPIC --before end')
     end
     if producer then
+      if first_timestamp < (now - LATE_S) * 1000 then is_late = true end
       if not known then expire_producers(producers, tonumber(now), expiration_s, producers_max) end
       redis.call('HSET', producers, producer,
         producer_entry(producer_epoch, now, earlier, first_sequence, last_sequence, end_text))
@@ -218,7 +221,9 @@ if appended > 0 then
   elseif replicas > 0 then
     redis.call('HSETNX', state, 'confirmed', old_end .. ' ' .. old_written)
   end
-  if notes_time then note_write_time(state, log_start, old_end, old_written) end
+  if notes_time or is_late then
+    note_write_time(state, notes_time and 'write_times' or 'late_times', log_start, old_end, old_written)
+  end
   if batches % 64 < appended or written % 1048576 < appended_bytes then -- one index entry per 64 batches or MiB
     redis.call('ZADD', times, time, string.format('%016d:%d', log_end - 1, written))
   end

@@ -16,7 +16,8 @@ from tests.system.permissions.scene import DUE
 KEY = re.compile(r"rb(?P<security>-security)?:\{(?P<tag>.*?)\}:(?P<part>.*)")
 HOUSEKEEPING = re.compile(r"versions|journal|changed_groups|workers|beats|nodes|absent|missing|unlogged|audit_\w+")
 """The keys of the cluster that only say that something has changed, who has done it, and which workers run."""
-APPEND_FIELDS = {"next", "written", "batches", "largest", "time", "time_at", "write_times", "rid", "epoch", "since"}
+APPEND_FIELDS = {"next", "written", "batches", "largest", "time", "time_at", "rid", "epoch", "since"}
+APPEND_FIELDS |= {"write_times", "late_times"}
 TRIM_FIELDS = {"start", "trimmed", "cleaned", "cleaned_written", "tombstones", "swapped", "horizons"}
 TRIM_FIELDS |= {"dirty_since", "end_tombstones"}
 

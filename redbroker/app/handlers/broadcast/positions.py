@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import value_or_raise
+from redbroker.engine import Engine
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -40,9 +41,9 @@ async def load_ends(engine: ClientEngine, topic: Topic) -> Positions:
 async def move_back(engine: ClientEngine, topic: Topic, ends: Positions, time_ms: int) -> Positions:
     """Return positions before all records that were appended since a past time. Raises KafkaError.
 
-    The log does not store when it has appended a record. So each position is the earlier of two: the first record with
-    a timestamp since then, and the first of a leader epoch that has begun since then. The latter has all that Redis has
-    appended since a restart or failover, even with old timestamps, as events have that were due during the outage.
+    Each position is the earliest of three: the first record with a timestamp since then, the first one with an old
+    timestamp that the log has noted since then, and the first of a leader epoch that has begun since then. Kafka has no
+    request for the second. The third has all that Redis has appended since a restart or failover.
     """
     since_ms = time_ms - MARGIN_MS
     if topic.created_ms >= since_ms:
@@ -61,5 +62,21 @@ async def move_back(engine: ClientEngine, topic: Topic, ends: Positions, time_ms
         epoch_end_offset = value_or_raise(epoch_ends[index]).end_offset
         if epoch_end_offset >= 0:  # otherwise no epoch has begun since, or it is Apache Kafka, which counts them
             offsets.append(epoch_end_offset)
+        if isinstance(engine, Engine):
+            offsets += await _list_noted_offsets(engine, topic, index, since_ms)
         positions[topic.id, index] = Position(min(offsets), end.leader_epoch)
     return positions
+
+
+async def _list_noted_offsets(engine: Engine, topic: Topic, index: int, since_ms: int) -> list[int]:
+    """Return offsets from which records with old timestamps were appended since a time: see `lib/write_times.lua`."""
+    key = engine.log.partitions.get(topic, index).keys.state
+    fields = "first", "start", "write_times", "late_times"
+    tiered_start, local_start, *noted = await engine.storage.call(key, "HMGET", key, *fields)
+    log_start = int(tiered_start or local_start or 0)
+    offsets = []
+    for entry in b" ".join(filter(None, noted)).split():
+        offset, _written, time_ms = entry.split(b":")[:3]
+        if int(time_ms) >= since_ms:
+            offsets.append(max(log_start, int(offset)))
+    return offsets

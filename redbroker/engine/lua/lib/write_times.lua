@@ -6,12 +6,15 @@
 -- A new entry is dated a second ahead, so most appends write none. Beyond 100 entries, two neighbours become one with
 -- the later time: records can stay longer than their retention, but never shorter.
 --
+-- The field `late_times` has the same entries for other batches with an old timestamp. Retention ignores them. They
+-- show a broadcast handler what was appended since its start (app/handlers/broadcast/positions.py).
+--
 -- USES     clock
 
--- Notes that batches were appended just now. `offset` and `written` say where they begin.
-local function note_write_time(state, log_start, offset, written)
+-- Notes in `field` that batches were appended just now. `offset` and `written` say where they begin.
+local function note_write_time(state, field, log_start, offset, written)
   local AHEAD_MS, ENTRIES_MAX = 1000, 100
-  local stored = redis.call('HGET', state, 'write_times') or ''
+  local stored = redis.call('HGET', state, field) or ''
   local now = clock()
   if now <= tonumber(string.match(stored, '^%d+:%d+:(%d+)') or 0) then return end
 
@@ -40,7 +43,7 @@ local function note_write_time(state, log_start, offset, written)
 
   local entries = {}
   for i, place in ipairs(places) do entries[i] = string.format('%s:%.0f', place, times_ms[i]) end
-  redis.call('HSET', state, 'write_times', table.concat(entries, ' '))
+  redis.call('HSET', state, field, table.concat(entries, ' '))
 end
 
 -- Returns the offset from which noted batches may have been appended at `cutoff_ms` or later, and the counter `written`

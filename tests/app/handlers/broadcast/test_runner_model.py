@@ -79,7 +79,6 @@ class World:
         self.pods: list[Pod] = []
         self.steps: list[str] = []
         self._event_count = 0
-        self._may_send_old = True
 
     def add_process(self, name: str) -> Process:
         process = Process(self.machine, name)
@@ -128,7 +127,7 @@ class World:
             for _ in range(self.dice.randint(1, 8)):
                 self._event_count += 1
                 started_pods = [pod for pod in self.pods if pod.has_started]
-                is_old = self._may_send_old and self.dice.random() < 0.5
+                is_old = self.dice.random() < 0.5
                 timestamp_ms = int(time.time() * 1000) - DAY_MS if is_old else None
                 await prices.send(self._event_count, key=self.dice.randbytes(4), timestamp_ms=timestamp_ms)
                 for pod in started_pods:
@@ -160,14 +159,11 @@ class World:
             await self.pause()
 
     async def start_pod_cut_off(self) -> None:
-        """Redis runs on, so only the timestamps show which events are newer than the pod."""
+        """Redis runs on, so no leader epoch shows which events are newer than the pod."""
         pod = await self.start_pod(is_cut_off=True)
-        self._may_send_old = False
         await self.send()
         await self.pause()
         pod.is_cut_off = False
-        await self.check()
-        self._may_send_old = True
 
     async def start_pod_in_outage(self) -> None:
         """Others send between the return of Redis and that of the pod."""
@@ -181,7 +177,6 @@ class World:
         async with self._cut_off(pod):
             self._start_redis()
             await self.send()
-        await self.check()  # an old event in a partition that is added before the pod connects has no sign of being new
 
     async def lose_last_writes(self) -> None:
         await self.send()
@@ -190,10 +185,8 @@ class World:
         await lost_step()
         async with self._destroying():
             self._stop_redis()
+            await asyncio.sleep(1)  # leader epochs count seconds
             self._start_redis()
-        if lost_step == self.add_partition:
-            # A known limit of all consumers: if it is added again unseen, it has the same id and leader epoch.
-            await self.check()
 
     async def lose_everything(self) -> None:
         async with self._destroying():
@@ -255,27 +248,62 @@ def test_each_process_gets_each_event_from_its_start_on(seed: int) -> None:
     simulate(world, world.run())
 
 
-def test_a_start_without_redis_gets_events_with_old_timestamps() -> None:
-    world = World(seed=0)
+async def send_old(event: int, partition: int = 0) -> None:
+    app = RedBroker(URL)
+    prices = app.topic("prices", value=int, partitions=2)
+    async with app.sending():
+        await prices.send(event, partition=partition, timestamp_ms=int(time.time() * 1000) - DAY_MS)
 
-    async def send_old(event: int) -> None:
-        app = RedBroker(URL)
-        prices = app.topic("prices", value=int, partitions=2)
-        async with app.sending():
-            await prices.send(event, partition=0, timestamp_ms=int(time.time() * 1000) - DAY_MS)
+
+@pytest.mark.parametrize("is_down", [True, False])
+def test_a_start_without_redis_gets_only_the_later_events_with_old_timestamps(is_down: bool) -> None:
+    world = World(seed=0)
 
     async def play() -> None:
         await send_old(1)
         await asyncio.sleep(600)
-        world.redis.save()
-        world._stop_redis()
-        pod = await world.start_pod()
+        if is_down:
+            world.redis.save()
+            world._stop_redis()
+        pod = await world.start_pod(is_cut_off=True)
         async with world._cut_off(pod):
-            world._start_redis()
+            if is_down:
+                world._start_redis()
             await send_old(2)
         await world._wait(lambda: bool(pod.received))
         await world._stop_oldest_pod()
         assert pod.received == [(2, 0)]
+
+    simulate(world, play())
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_a_partition_is_read_again_only_if_it_was_lost_and_added_again(is_lost: bool) -> None:
+    world = World(seed=0)
+
+    async def add_partition() -> None:
+        async with Admin(URL) as admin:
+            await admin.add_partitions("prices", 3, force=True)
+
+    async def play() -> None:
+        pod = await world.start_pod()
+        world.redis.save()
+        await add_partition()
+        await send_old(1, partition=2)
+        await world._wait(lambda: bool(pod.received))
+        async with world._cut_off(pod):
+            if not is_lost:
+                world.redis.save()
+            world._stop_redis()
+            await asyncio.sleep(1)
+            world._start_redis()
+            if is_lost:
+                await add_partition()
+            await send_old(2, partition=2)
+            await send_old(3, partition=2)
+        await world._wait(lambda: (3, 2) in pod.received)
+        await world._stop_oldest_pod()
+        assert pod.received == [(1, 2), (2, 2), (3, 2)]
 
     simulate(world, play())
 
