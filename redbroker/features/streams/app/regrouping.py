@@ -5,13 +5,14 @@ Only that counts as proof. If an example cannot be found any more, or a function
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.reading import Read
 from redbroker.features.streams.app.leftovers import list_task_keys
 from redbroker.features.streams.plan.continuation import build_refusal
 from redbroker.features.streams.plan.groupings import Grouping, list_groupings
+from redbroker.features.streams.run.functions import copy_if_mutable
 from redbroker.features.streams.run.key_examples import (
     Encoded,
     Example,
@@ -27,6 +28,7 @@ from redbroker.features.streams.run.tasks.parked_records import decode_stored_ba
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine import Engine
+    from redbroker.features.streams.plan.nodes import Node
     from redbroker.features.streams.plan.plan import Plan
 
 TASKS_MAX = 8
@@ -87,11 +89,11 @@ async def _check_records(
             by_offset.setdefault(example.offset, {})[example.value] = example
     for offset, missing in by_offset.items():
         for record in await _read_records(engine, grouping.source.topic, partition, offset):
-            encoded = _repeat_until_grouping(grouping, record)
-            found = missing.pop(compute_hash(encoded), None)
-            if encoded and found and _has_other_key(grouping, encoded, found):
-                subject = f"the record {record.topic}:{partition}:{record.offset}"
-                _refuse(plan, grouping, subject, "undo this, or let it begin anew with another store=…, or ")
+            for encoded in _repeat_until_grouping(grouping, record):
+                found = missing.pop(compute_hash(encoded), None)
+                if found and _has_other_key(grouping, encoded, found):
+                    subject = f"the record {record.topic}:{partition}:{record.offset}"
+                    _refuse(plan, grouping, subject, "undo this, or let it begin anew with another store=…, or ")
             if not missing:
                 break
         if missing:  # an earlier function has changed, or the records are deleted. Searching more would only take time
@@ -116,22 +118,30 @@ async def _read_records(engine: Engine, name: str, partition: int, offset: int) 
     return [record for record in records if record.offset >= offset][:SEARCHED_RECORDS]
 
 
-def _repeat_until_grouping(grouping: Grouping, record: ConsumerRecord) -> Encoded | None:
-    """Return the input that a grouping gets from a record; None if it gets none. Functions of `peek` are not called."""
+def _repeat_until_grouping(grouping: Grouping, record: ConsumerRecord) -> list[Encoded]:
+    """Return the inputs that a grouping gets from a record; none if a function raises."""
     assert grouping.source is not None
     with suppress(Exception):
-        key = grouping.source.key.decode(record.key)
-        value = grouping.source.value.decode(record.value)
+        pairs = [(grouping.source.key.decode(record.key), grouping.source.value.decode(record.value))]
         for node in grouping.before:
-            function = get_step(node).function
-            if node.operation == "filter" and not call_function(function, key, value):
-                return None
-            if node.operation == "map":
-                value = call_function(function, key, value)
-            elif node.operation == "select_key":
-                key = call_function(function, key, value)
-        return encode_input(grouping, key, value)
-    return None
+            pairs = [result for key, value in pairs for result in _repeat_step(node, key, value)]
+        inputs = [encode_input(grouping, key, value) for key, value in pairs]
+        return [encoded for encoded in inputs if encoded]
+    return []
+
+
+def _repeat_step(node: Node, key: Any, value: Any) -> list[tuple[Any, Any]]:
+    """Return the keys and values that a node makes of one record. The function of `peek` is not called."""
+    if node.operation == "peek":
+        return [(key, value)]
+    result = call_function(get_step(node).function, key, value)
+    if node.operation == "filter":
+        return [(key, value)] if result else []
+    if node.operation == "flat_map":
+        return [(key, copy_if_mutable(item)) for item in result]  # a generator may change an item later
+    if node.operation == "select_key":
+        return [(result, value)]
+    return [(key, result)]
 
 
 def _refuse(plan: Plan, grouping: Grouping, subject: str, alternative: str) -> NoReturn:

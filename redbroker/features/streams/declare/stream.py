@@ -715,7 +715,7 @@ class Stream(Flow[K, V]):
             return Transform(lambda records: transform(records, guard))
 
         node: Node = self._add_node(operation, make_operator, name=name)
-        if operation in ("filter", "map", "peek", "select_key"):
+        if operation in ("filter", "flat_map", "map", "peek", "select_key"):
             node.step = Step(function, self._key, self._value, new_keys=key)
         return Stream(self._app, node, key or self._key, value or self._value, rekeyed or self._rekeyed)
 

@@ -106,7 +106,7 @@ class Node(Freezable):
     row_serdes      the serdes of its keys and values. They are set if a task can leave out a single change of a row
                     after a failure: see run/tasks/left_out.py
     table_store     its store, if it is a table without windows that has one
-    step            its function, if it has at most one result for each record: see `groupings.py`
+    step            its function, if that can be called again for a single record: see `groupings.py`
     add_copy        adds the nodes that bring its records to another subtopology, and returns the last of them. Its
                     arguments are the draft to which it adds them, and the name of the copy
     add_own_copy    adds a copy of its second parent that no other node reads, and returns it. It takes the place of

@@ -27,6 +27,9 @@ SHAPES: dict[str, Declare] = {
     ),
     "stream": lambda app, get_key: app.stream("trips").group_by(get_key),
     "mapped stream": lambda app, get_key: app.stream("trips").filter(bool).map(dict).group_by(get_key),
+    "expanded stream": lambda app, get_key: (
+        app.stream("trips").flat_map(lambda trip: [{}, trip]).filter(bool).group_by(get_key)
+    ),
 }
 
 
@@ -62,6 +65,30 @@ async def test_a_refactoring_starts_and_other_keys_need_a_reset(shape: str) -> N
         changed = count_trips(shape, lambda trip: trip["to"])
         await run.deploy(changed)
         assert await get_totals(changed) == {"Rome": 1, "Oslo": 2}
+
+
+@pytest.mark.parametrize("is_changed", [True, False])
+@pytest.mark.parametrize("follows_join", [True, False])
+async def test_a_change_that_no_example_shows_starts_with_a_warning(
+    caplog: pytest.LogCaptureFixture, follows_join: bool, is_changed: bool
+) -> None:
+    def declare(get_key: GetKey) -> RedBroker:
+        app = make_app()
+        trips = app.stream("trips")
+        if follows_join:
+            trips = trips.join(app.table("drivers"), lambda trip, _: trip, how="left")
+        trips.group_by(get_key).count(store="totals")
+        return app
+
+    def get_city(trip: dict[str, str]) -> str:
+        return "Oslo" if trip["from"] == "Christiania" else trip["from"]
+
+    run = Deployments()
+    async with run:
+        await run.deploy(declare(itemgetter("from")))
+        await run.run_round(TRIPS)
+        await run.deploy(declare(get_city if is_changed else itemgetter("from")))
+    assert ("'totals' has another function for its keys" in caplog.text) == is_changed
 
 
 async def test_a_stream_with_other_keys_can_begin_anew_in_another_store() -> None:
