@@ -121,6 +121,7 @@ class StreamTime:
     sharing_ms    what `shared_ms` becomes when the timers up to it have fired, before the next record. Otherwise -1
     held_ms       the earliest time among the results that tasks upstream hold back (`held_upstream`), and the records
                   that must wait behind a later one to keep the order of their sender. Nothing after it is due
+    postponed_ms  the earliest time among the latter, by topic
     wanted_ms     the task has a record with this time, which waits for results that are held back upstream. The senders
                   find it in the task's commit, and follow it
     causes        for messages: what has moved the stream time (here or upstream) to a time, by that time
@@ -146,6 +147,7 @@ class StreamTime:
         self.senders_wait = False  # a task upstream can have gone on without the partition of a record
         self._missed_ms = -1  # the last closed time that a record has got, because its own partition was behind it
         self.held_ms = math.inf
+        self.postponed_ms: Mapping[str, float] = {}
         self.held_upstream = Held()
         self.row_limits: dict[str, RowLimit] = {}  # the `rows` of the last limit
         self.wanted_ms = -1
@@ -271,6 +273,11 @@ class StreamTime:
         if now_ms <= self.held_ms and now_ms <= self.limit_ms and now_ms <= self.complete_ms:
             return now_ms
         return int(min(self.limit_ms, self.held_ms, self.complete_ms))
+
+    def cap_without_held_results(self, now_ms: int, topic: str) -> int:
+        """Return what `cap_due_time` would for an internal topic if no other topic had results that are held back."""
+        complete_ms = max(self.complete_ms, self.passed_upstream.records_ms)
+        return int(min(now_ms, self.limit_ms, self.postponed_ms.get(topic, math.inf), complete_ms))
 
     def cap_reached_time(self, now_ms: int) -> int:
         """Return what `cap_due_time` would if the task did not wait for records that are not written yet."""

@@ -16,6 +16,7 @@ from redbroker.features.streams.state.records import Records
 
 if TYPE_CHECKING:
     from redbroker.client.values.serdes import Serde
+    from redbroker.features.streams.plan.nodes import Source
     from redbroker.features.streams.run.context import TaskContext
     from redbroker.features.streams.run.tombstones import NoneGuard
     from redbroker.features.streams.state.records import Headers, Row
@@ -140,9 +141,11 @@ class Process(Operator):
     do not depend on how records are split into batches.
 
     shares_time   its timers also fire by the time of the fastest task: see `run/tasks/timer_watch.py`
+    lone_source   its only source, if its timers need not wait for the rest of its task: see `plan/lone_timers.py`
     """
 
     shares_time = False
+    lone_source: Source | None = None
 
     def __init__(
         self,
@@ -191,6 +194,8 @@ class Process(Operator):
             fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=True
         ):
             due_ms = self._time.cap_due_time(now_ms)
+            if due_ms < now_ms and (source := self.lone_source):
+                due_ms = self._time.cap_without_held_results(now_ms, source.topic) if source.internal else now_ms
             if timers.next_due_ms <= due_ms:
                 while await self._call_timers(timers, due_ms, results):
                     pass

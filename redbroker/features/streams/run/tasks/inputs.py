@@ -344,12 +344,14 @@ class Inputs:
         return min(first_times_ms, default=math.inf)
 
     @property
-    def held_ms(self) -> float:
-        """The earliest stream time of the records that are sorted behind a later one; infinite if there is none.
+    def postponed_ms(self) -> dict[str, float]:
+        """By topic: the earliest stream time of the records that are sorted behind a later one; infinite without any.
 
         A record of an internal topic is sorted like that if it must not pass an earlier record of its sender.
         """
-        return min(task_input.held_ms for task_input in self.by_topic.values()) if self._has_awaited_topic else math.inf
+        if not self._has_awaited_topic:
+            return {}
+        return {topic: task_input.held_ms for topic, task_input in self.by_topic.items()}
 
     @property
     def latest_ms(self) -> int:

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING
 from redbroker.features.streams.advice.order_check import AgeCheck, OrderCheck
 from redbroker.features.streams.plan.delays import compute_disorder_ms, compute_input_delays
 from redbroker.features.streams.plan.groupings import list_groupings
+from redbroker.features.streams.plan.lone_timers import find_lone_source
 from redbroker.features.streams.plan.nodes import Delay
 from redbroker.features.streams.run.operator import Transform
 from redbroker.features.streams.run.operators.foreign_key import Referenced
+from redbroker.features.streams.run.operators.process import Process as ProcessOperator
 from redbroker.features.streams.run.operators.replacing import Replacing
 from redbroker.features.streams.run.operators.sink import Sink
 from redbroker.features.streams.run.operators.table_join import TableJoin
@@ -28,7 +30,6 @@ if TYPE_CHECKING:
     from redbroker.features.streams.run.context import TaskContext
     from redbroker.features.streams.run.key_examples import KeyExamples
     from redbroker.features.streams.run.operator import Operator
-    from redbroker.features.streams.run.operators.process import Process as ProcessOperator
     from redbroker.features.streams.run.tasks.left_out import LeftOut
     from redbroker.features.streams.state.records import Records
 
@@ -199,6 +200,8 @@ def _create_operators(
         for grouping in groupings:
             if grouping.steps[0] is node:
                 operator.process = examples.watch(grouping, operator.process)  # type: ignore[method-assign, assignment]
+        if isinstance(operator, ProcessOperator):
+            operator.lone_source = find_lone_source(node, subtopology)
         if isinstance(operator, Replacing):
             operator.references = task.references.list_tables(node)
         if isinstance(operator, TableJoin | Referenced):

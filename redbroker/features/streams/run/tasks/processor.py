@@ -264,7 +264,8 @@ class Processor:
         """Update the stream time's limits: by tasks upstream, by records behind later ones, and by partitions."""
         time = self._context.time
         time.apply_pending_limit(self._buffer.read_to)
-        time.held_ms = min(self._context.inputs.held_ms, time.held_upstream.time_ms)
+        time.postponed_ms = self._context.inputs.postponed_ms
+        time.held_ms = min([time.held_upstream.time_ms, *time.postponed_ms.values()])
         self._context.wait.update_complete_ms()
 
     def advance_time(self, taken_ms: int | None = None) -> int:

@@ -46,13 +46,8 @@ async def test_a_timer_runs_before_the_next_record(app: RedBroker, together: boo
     assert found == [{"count": 3, "at": 110, "now": 110}, {"count": 2, "at": 120, "now": 120}]
 
 
-@pytest.mark.parametrize("held", ["expiry", "no partner"])
-async def test_a_timer_runs_before_its_record_while_another_branch_waits_for_a_result(
-    app: RedBroker, held: str
-) -> None:
-    numbers = app.stream("in", partitions=1)
-    numbers.process(count, on_timer=end).map(lambda result: result["count"]).to("out")
-    # The other branch gets a result through an internal topic. It is earlier than the timer, and sent after the record.
+def add_waiting_branch(app: RedBroker, numbers: Any, held: str) -> None:
+    """Let the task of `numbers` get a result through an internal topic: earlier than timers, but sent after them."""
     if held == "expiry":
         sizes = app.table("other", partitions=1, ttl="5ms").group_by(lambda value: "all").count()
         sizes.join(app.table("in", partitions=1), lambda size, number: size).to("joined")
@@ -61,6 +56,15 @@ async def test_a_timer_runs_before_its_record_while_another_branch_waits_for_a_r
         pairs = app.stream("other", partitions=1).join(partners, lambda *_: 1, within="50ms", grace="0s", how="left")
         merged = pairs.select_key(lambda value: "all").repartition().merge(numbers)
         merged.group_by_key().windowed_by(tumbling("10ms", grace="0s")).count().to("counts")
+
+
+@pytest.mark.parametrize("held", ["expiry", "no partner"])
+async def test_a_timer_runs_before_its_record_while_another_branch_waits_for_a_result(
+    app: RedBroker, held: str
+) -> None:
+    numbers = app.stream("in", partitions=1)
+    numbers.process(count, on_timer=end).map(lambda result: result["count"]).to("out")
+    add_waiting_branch(app, numbers, held)
     async with app.test() as t:
         async with t.backlog():
             for time_ms in 100, 109, 120, 300:
@@ -70,6 +74,56 @@ async def test_a_timer_runs_before_its_record_while_another_branch_waits_for_a_r
             if held == "no partner":
                 await t.send("partners", 1, key="c", timestamp_ms=131)
         assert await values(app, "out") == [2, 1]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("on_server", [False, True])
+@pytest.mark.parametrize(
+    ("held", "shape"),
+    [("expiry", "plain"), ("expiry", "new key after"), ("no partner", "plain"), ("no partner", "new key before")],
+)
+async def test_timers_of_all_keys_keep_their_order_while_another_branch_waits_for_a_result(
+    valkey: Server, held: str, on_server: bool, shape: str
+) -> None:
+    app = RedBroker(valkey.url, application_id="shop")
+    stories: list[str] = []
+    numbers = app.stream("in", partitions=1)
+    if shape == "new key before":
+        numbers = numbers.select_key(lambda key, value: key).repartition(partitions=1)
+    ends = numbers.process(count, on_timer=lambda key, ctx: ctx.forward(key))
+    if shape == "new key after":
+        ends.group_by(lambda key: "all").reduce(lambda one, other: one + other).to_stream().peek(stories.append)
+    else:
+        ends.peek(lambda key: stories.append("".join(stories[-1:]) + key))
+    add_waiting_branch(app, numbers, held)
+    records = [("in", "x", 100), ("in", "y", 101), ("in", "z", 102), ("in", "z", 120), ("in", "y", 121)]
+    records += [("in", "x", 300), ("other", "b", 100), ("other", "c", 130), ("other", "d", 300)]
+    if held == "no partner":
+        records.append(("partners", "c", 131))
+    if on_server:
+        async with app.sending():
+            for topic, key, time_ms in records:
+                await app.send(topic, 1, key=key, timestamp_ms=time_ms)
+        async with app:
+            await asyncio.sleep(20)
+    else:
+        async with app.test() as t, t.backlog():
+            for topic, key, time_ms in records:
+                await t.send(topic, 1, key=key, timestamp_ms=time_ms)
+    assert stories[-1] == "xyz"
+
+
+async def test_a_timer_waits_for_an_earlier_result_that_it_meets(app: RedBroker) -> None:
+    events: list[str] = []
+    ends = app.stream("in", partitions=1).process(count, on_timer=lambda key, ctx: ctx.forward(key))
+    partners = app.stream("partners", partitions=1)
+    pairs = app.stream("other", partitions=1).join(partners, lambda *_: "alone", within="50ms", grace="0s", how="left")
+    merged = pairs.select_key(lambda value: "all").repartition(partitions=1).merge(ends).peek(events.append)
+    merged.group_by_key().windowed_by(tumbling("10ms", grace="0s")).count()
+    async with app.test() as t, t.backlog():
+        for topic, key, time_ms in ("in", "x", 100), ("in", "y", 120), ("other", "b", 100), ("other", "d", 300):
+            await t.send(topic, 1, key=key, timestamp_ms=time_ms)
+    assert events[:2] == ["alone", "x"]
 
 
 async def test_state_can_be_deleted_and_a_timer_cancelled(app: RedBroker) -> None:

@@ -123,11 +123,11 @@ def test_no_window_closes_while_one_of_its_records_waits_behind_a_later_one() ->
     task.take(5)
     assert task.done == {2}
     task.time.limit_ms = 9
-    task.time.held_ms = task.inputs.held_ms
+    task.time.held_ms = min(task.inputs.postponed_ms.values())
     assert task.time.observe_internal_records([4, 5, 3], [log[each].headers for each in (2, 0, 1)]) == [4, 5, 3]
     assert task.time.advance() == 3
     task.take(9)
-    task.time.held_ms = task.inputs.held_ms
+    task.time.held_ms = min(task.inputs.postponed_ms.values())
     assert task.time.advance() == 5
 
 
