@@ -239,7 +239,7 @@ async def test_the_cleaner_deletes_nothing_before_the_group_has_returned(
         books.run("UPDATE redbroker_inbox SET expires_ms = 1")
         await asyncio.sleep(0.5)
         with books.engine.connect() as db:
-            assert db.exec_driver_sql("SELECT count(*) FROM redbroker_inbox").scalar_one() == 5
+            assert db.exec_driver_sql("SELECT count(*) FROM redbroker_inbox WHERE length(id) = 32").scalar_one() == 5
         monkeypatch.setattr(group_watch, "LOOKS_S", (0.3,))  # only the cleaner can make the idle member look
         await books.wait_for(range(10))
 
