@@ -203,11 +203,16 @@ class Repairs:
 
     async def _check_topic(self, name: str) -> None:
         """Put back what a topic has lost, and open it. Raises KafkaError."""
+        # An empty Redis lacks all events, but gets none without `redbroker outbox move`. It can be emptied or restored
+        # at any time, so the evidence counts only if the cluster was ours before and after it.
+        witnesses = create_witnesses(self._sender.engine)
+        cluster_id = await witnesses.load_cluster_id()
         checked = await self._describe(name)
+        if cluster_id != checked.cluster_id:
+            return
         runs = self._runs.list_runs(name)
         firsts = await asyncio.gather(*(self._find_first_lost(name, checked, run) for run in runs))
-        # After the evidence: an empty Redis lacks all events, but gets none without `redbroker outbox move`.
-        if await create_witnesses(self._sender.engine).load_cluster_id() != checked.cluster_id:
+        if await witnesses.load_cluster_id() != cluster_id:
             return
         first_by_run = {
             run: first

@@ -399,6 +399,31 @@ async def test_an_empty_redis_gets_nothing_until_its_backup_or_a_move(
     assert NEW_CLUSTER not in shop.list_causes()
 
 
+async def test_what_an_empty_redis_lacks_proves_no_loss_in_its_backup(
+    server: Server, shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.send("a:1")
+    engine = shop.app.connection.engine
+    monkeypatch.setattr(engine, "settings", engine.settings.model_copy(update={"storage_disposable": False}))
+    snapshot = save(server)
+    find_first_lost = repairs.find_first_lost
+    is_restored = asyncio.Event()
+
+    async def find_slowly(*arguments: Any) -> int | None:
+        first = await find_first_lost(*arguments)
+        await is_restored.wait()
+        return first
+
+    monkeypatch.setattr(repairs, "find_first_lost", find_slowly)
+    server.flush()
+    await asyncio.sleep(10 * repairs.WATCH_S)  # the relay looks at the empty Redis
+    await restore(server, snapshot)
+    await until(engine.is_reachable)
+    is_restored.set()
+    await shop.send("a:2")
+    assert await shop.read() == ["a:1", "a:2"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("has_loss", [True, False])
 async def test_a_failover_resends_just_what_the_replica_lacks(engine: sa.Engine, has_loss: bool) -> None:
