@@ -20,6 +20,11 @@ TABLES_MAX = 50_000
 """How many checked tables are remembered. Further ones within the same `CHECK_S` are checked at each event."""
 SILENCE_MS = 60_000
 READ_LIVING = f"SELECT id FROM redbroker_relay WHERE id IN ('relay', 'cluster') AND until_ms > NOW_MS - {SILENCE_MS}"
+FIRST_START_MS = 60_000
+"""For so long, events may wait for the first relay of their table: the app may be starting."""
+READ_EXPECTED = f"""{READ_LIVING} UNION ALL SELECT 'first'
+    WHERE NOT EXISTS (SELECT 1 FROM redbroker_relay WHERE id IN ('relay', 'cluster'))
+    AND (SELECT added_ms FROM redbroker_outbox ORDER BY id LIMIT 1) > NOW_MS - ?"""
 NO_RELAY = (
     "An event was added to the outbox, but no relay has served its table in the last minute, so the event waits."
     " Fix: run the app, for example with `redbroker run`, and call app.outbox(…) in a module that it imports."
@@ -95,11 +100,11 @@ class RelayWatch:
 
 
 def _has_relay(db: SqlConnection, table: Table) -> bool:
-    """Return whether a relay has served this table lately. After an error, the transaction is still usable."""
+    """Return whether a relay has served this table lately, or may be starting. An error spares the transaction."""
     # The user of the database may lack the permission to read. Without a savepoint, that would end the transaction.
     execute_in_driver(db, "SAVEPOINT redbroker_watch")
     try:
-        return bool(execute_in_driver(db, add_schema(READ_LIVING, OUTBOX_TABLES, table.schema)))
+        return bool(execute_in_driver(db, add_schema(READ_EXPECTED, OUTBOX_TABLES, table.schema), (FIRST_START_MS,)))
     except Exception:
         execute_in_driver(db, "ROLLBACK TO SAVEPOINT redbroker_watch")
         raise

@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from redbroker.features.outbox import relay_watch
 from tests.client.conftest import connection as connection
 from tests.features.outbox.virtual_table import VirtualTable
 from tests.support.outbox_service import METADATA
@@ -54,6 +55,12 @@ async def database(url: sa.URL, engine: sa.Engine, driver: str) -> AsyncIterator
     async_engine = create_async_engine(url)
     yield async_engine
     await async_engine.dispose()
+
+
+@pytest.fixture
+def overdue_relay(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the first relay of a table no time to start."""
+    monkeypatch.setattr(relay_watch, "FIRST_START_MS", 0)
 
 
 @pytest.fixture

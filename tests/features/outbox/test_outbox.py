@@ -175,6 +175,7 @@ async def test_the_outbox_sends_to_the_chosen_queue(engine: sa.Engine) -> None:
         assert await app.job(job_id).result() == "urgent"
 
 
+@pytest.mark.usefixtures("overdue_relay")
 @pytest.mark.parametrize("driver", ["pysqlite"])
 async def test_add_warns_only_without_a_relay(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker()

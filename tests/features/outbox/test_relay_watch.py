@@ -46,6 +46,17 @@ async def test_it_warns_unless_a_relay_was_alive_lately(
     assert NO_RELAY in caplog.messages
 
 
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+def test_it_gives_the_first_relay_a_minute_to_start(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+    add_in_new_app(engine)
+    add_in_new_app(engine)
+    assert caplog.messages == []
+    column(engine, "UPDATE redbroker_outbox SET added_ms = added_ms - 61000 RETURNING id")
+    add_in_new_app(engine)
+    assert caplog.messages == [NO_RELAY]
+
+
+@pytest.mark.usefixtures("overdue_relay")
 @pytest.mark.parametrize("driver", ["pysqlite"])
 def test_only_the_first_event_asks_the_database(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
     statements = []
@@ -76,11 +87,13 @@ def test_django_sees_only_the_insert(url: sa.URL, engine: sa.Engine) -> None:
                 shop.outbox("default").add(connection, shop.topic("orders"), b"")
         print("queries", len(queries))
     """
+    start_relay(engine, "main" if engine.name == "sqlite" else "public")  # it has stopped long ago
     output = run_django(url, program)
     assert NO_RELAY in output
     assert [line for line in output.splitlines() if NO_RELAY not in line][-2:] == ["wrapped INSERT", "queries 1"]
 
 
+@pytest.mark.usefixtures("overdue_relay")
 @pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
 async def test_an_async_transaction_warns_and_can_roll_back(
     url: sa.URL, engine: sa.Engine, caplog: pytest.LogCaptureFixture
@@ -105,6 +118,7 @@ def test_an_event_is_stored_if_the_relays_table_cannot_be_read(engine: sa.Engine
     assert column(engine, "SELECT id FROM redbroker_outbox ORDER BY id") == [1, 2]
 
 
+@pytest.mark.usefixtures("overdue_relay")
 async def test_a_process_with_a_relay_does_not_warn(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker()
     outbox = app.outbox(engine)
@@ -135,6 +149,7 @@ async def test_it_warns_once_of_each_tenant_whose_relay_has_stopped(
     assert caplog.messages == [NO_TENANT_RELAY % "acme", NO_TENANT_RELAY % "zenith"]
 
 
+@pytest.mark.usefixtures("overdue_relay")
 def test_it_remembers_a_limited_number_of_tables_for_a_limited_time(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

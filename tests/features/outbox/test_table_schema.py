@@ -86,6 +86,7 @@ def test_the_events_of_a_tenant_of_django_go_to_the_shared_table(url: sa.URL, en
     assert [event_id] == column(engine, "SELECT event_id FROM public.redbroker_outbox")
 
 
+@pytest.mark.usefixtures("overdue_relay")
 def test_without_a_shared_table_a_tenant_needs_a_relay_of_its_own(
     engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
