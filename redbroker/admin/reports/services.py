@@ -16,6 +16,7 @@ from redbroker.admin.reports.problems.listing import list_problems, mark_map
 from redbroker.admin.reports.problems.storage import find_storage_problems
 from redbroker.admin.reports.problems.storage_state import StorageState, load_storage_state, update_storage_state
 from redbroker.admin.reports.problems.symptoms import assess_outbox, find_worst
+from redbroker.admin.reports.problems.troubles import find_repairs
 from redbroker.admin.reports.service_facts import NO_FACTS, ServiceFacts, load_service_facts
 from redbroker.admin.reports.service_links import find_links
 from redbroker.admin.reports.service_rows import LinkRow, OutboxRow, ProcessRow, ServiceMap, ServiceRow, TopicRow
@@ -85,7 +86,7 @@ def build_service_map(
         "unreadable_groups": sorted(facts.unreadable_groups),
         "problems": [],
     }
-    storage_problems = [] if storage is None else find_storage_problems(storage, request)
+    storage_problems = [] if storage is None else find_storage_problems(storage, request, find_repairs(facts))
     problems = list_problems(storage_problems, facts, service_map, dead_letters)
     mark_map(service_map, problems)
     return {**_drop_past_services(facts, service_map, is_wanted), "problems": problems}

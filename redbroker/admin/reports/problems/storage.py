@@ -27,12 +27,17 @@ if TYPE_CHECKING:
 RENEWED_BEFORE = timedelta(days=30)
 """A certificate should be renewed so long before it expires."""
 FORGET_LOSSES = "redbroker doctor --forget-losses"
+NOTICE_MS = 30_000
+"""An outbox may repair a loss so long before another process notices it."""
 
 
-def find_storage_problems(state: StorageState, request: ReportRequest) -> list[Problem]:
+def find_storage_problems(
+    state: StorageState, request: ReportRequest, repaired_ms: Mapping[str, int] | None = None
+) -> list[Problem]:
     """Return the problems, as far as the reader may know them.
 
     Without Describe on the cluster, a reader learns only that something fails, which its clients notice anyway.
+    `repaired_ms` says by service when its outbox has last sent lost events again.
     """
     problems = list(_find_faults(state))
     if request.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME):
@@ -42,7 +47,7 @@ def find_storage_problems(state: StorageState, request: ReportRequest) -> list[P
         has_fault = is_empty or any(problem["severity"] == "critical" for problem in problems)
         problems = [_describe_hidden_fault()] if has_fault else []
     if losses := [loss for loss in state.losses or () if request.sees_topic(loss.topic)]:
-        problems.append(describe_losses(losses))
+        problems.append(describe_losses(losses, repaired_ms or {}))
     if state.losses is None and not state.stops_reports:
         sentence = "It is not known whether records were lost"
         problems.append(_describe_unknown("losses", sentence, "Redis is slow, or returns errors."))
@@ -211,19 +216,24 @@ def _find_emptying(state: StorageState) -> Iterator[Problem]:
         )
 
 
-def describe_losses(losses: Sequence[Loss]) -> Problem:
-    """Return one problem for all these losses."""
+def describe_losses(losses: Sequence[Loss], repaired_ms: Mapping[str, int]) -> Problem:
+    """Return one problem for all these losses. It stays after a repair, because nothing says who had sent them."""
     topics = sorted({loss.topic for loss in losses})
+    sentence = f"Records of {join_names('topic', topics)} were lost"
+    advice = "An outbox sends its events again by itself. Send the others again"
+    last_ms = max(loss.time_ms for loss in losses)
+    if services := sorted(name for name, time_ms in repaired_ms.items() if time_ms >= last_ms - NOTICE_MS):
+        sentence += f"; those from the outbox of {join_names('service', services)} are sent again"
+        advice = "Only records that were sent without an outbox are left to check. Send those again"
     return build_problem(
         "records_lost",
         "critical",
         "cluster",
         "",
-        sentence=f"Records of {join_names('topic', topics)} were lost",
+        sentence=sentence,
         effect=f"In a restart or failover, Redis has lost records: {summarize_losses(losses)}."
         " They were the last ones written before Redis failed.",
-        remedy="An outbox sends its events again by itself."
-        " Send the others again if you still have their data, unless a stream has done that."
+        remedy=f"{advice} if you still have their data, unless a stream has done that."
         " If you have restored a backup, repeat the erasures since then."
         " Find out why Redis came back without them."
         f" Then end this report, which otherwise stays for {SHOWN_DAYS} days.",

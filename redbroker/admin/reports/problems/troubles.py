@@ -110,6 +110,19 @@ def add_troubles(facts: ServiceFacts, problems: list[Problem]) -> None:
             problems.append(problem)
 
 
+def find_repairs(facts: ServiceFacts) -> dict[str, int]:
+    """Return by service when its outbox has last sent lost events again. It is empty if one cannot send them all."""
+    repaired_ms: dict[str, int] = {}
+    for seen in _list_current(facts):
+        trouble = seen.trouble
+        if trouble.cause == OLDER_LOSS:
+            return {}
+        if trouble.cause == RESENT and trouble.reason_age_s is not None:
+            noted_ms = seen.since_ms + round((trouble.age_s - trouble.reason_age_s) * 1000)
+            repaired_ms[seen.service] = max(noted_ms, repaired_ms.get(seen.service, 0))
+    return repaired_ms
+
+
 def _list_current(facts: ServiceFacts) -> Iterator[SeenTrouble]:
     """Yield each trouble that goes on, once. Several clients of one process can report it."""
     identities = set()

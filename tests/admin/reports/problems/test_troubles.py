@@ -14,6 +14,7 @@ from redbroker import Connection, Producer, RedBroker, RequestFailed, Retry
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.problem_rows import Problem
 from redbroker.admin.reports.problems import failure_shares
+from redbroker.admin.reports.problems.storage_state import StorageState
 from redbroker.admin.reports.service_facts import GroupFacts, ServiceFacts
 from redbroker.admin.reports.services import build_service_map, load_service_map
 from redbroker.app.handlers import due_steps, read_limits
@@ -21,6 +22,7 @@ from redbroker.app.wiring.admin_extensions import ADMIN_EXTENSIONS
 from redbroker.base import troubles
 from redbroker.base.troubles import Owner, Trouble
 from redbroker.cli.services_view import describe_link
+from redbroker.engine.health.losses import Loss
 from redbroker.engine.reports import key_reports, service_reporter
 from redbroker.engine.reports.key_reports import KeyReport, ReportedKey
 from redbroker.engine.reports.service_reports import (
@@ -601,3 +603,24 @@ async def test_after_a_restart_only_new_records_show_that_all_work_fails(valkey:
             assert "waiting_keys" in dict(problems)
             assert "failing" not in dict(problems)
         assert ("failing", "critical") in await send_and_list(app, "IT", range(300, 316))
+
+
+@pytest.mark.parametrize(
+    ("ages_s", "is_repaired"),
+    [
+        ({troubles.RESENT: 9}, True),
+        ({}, False),  # the sender has no outbox
+        ({troubles.RESENT: 600}, False),  # that was an earlier loss
+        ({troubles.RESENT: 9, troubles.OLDER_LOSS: 9}, False),
+    ],
+)
+def test_a_loss_says_which_outboxes_have_repaired_it(ages_s: dict[str, int], is_repaired: bool) -> None:
+    trouble = Trouble(Owner(is_outbox=True), "", "failing", "Redis has lacked events", "", 900.0, 2, ends_in_s=3000)
+    reported = tuple(trouble._replace(cause=cause, reason_age_s=age_s) for cause, age_s in ages_s.items())
+    report = ServiceReport("shop", "sdk", "pod:1", {Flow("orders"): 1.0}, troubles=reported)
+    facts = ServiceFacts(NOW_MS, frozenset({"orders"}), groups={}, processes=[SeenReport(NOW_MS, report)])
+    storage = StorageState(losses=[Loss("orders", 0, offset=0, records=2, time_ms=NOW_MS - 8_000)])
+    [problem, *_] = build_service_map(facts, [], ReportRequest(), storage)["problems"]
+    assert (problem["kind"], problem["severity"]) == ("records_lost", "critical")
+    assert problem["sentence"].endswith("those from the outbox of service shop are sent again") == is_repaired
+    assert problem["remedy"].startswith("Only records that were sent without an outbox") == is_repaired
