@@ -414,6 +414,7 @@ class SubscriptionRunner(Runner):
             skipped_events=self._skipped_events,
             done_notes=self._done_notes,
             database_watch=self._database_watch,
+            has_inbox=subscription.options["inbox"] is not None,
         )
 
     def _make_chain(self, instance: RunningInstance, hooks: Sequence[Hook], clock: Clock) -> Chain:

@@ -330,7 +330,7 @@ class Commits:
 
     # --- lost commits --------------------------------------------------------------------------------------------
 
-    def watch_for_losses(self, *, has_transactions: bool) -> LostCommits:
+    def watch_for_losses(self, *, has_transactions: bool, has_inbox: bool = False) -> LostCommits:
         """Notice and repair lost commits from the next subscription on, and return the object that does so."""
         self.lost = LostCommits(
             self._group,
@@ -339,6 +339,7 @@ class Commits:
             self._engine,
             instance_id=self._config.group_instance_id,
             has_transactions=has_transactions,
+            has_inbox=has_inbox,
             can_skip_records=self._config.auto_offset_reset != "earliest",
         )
         return self.lost

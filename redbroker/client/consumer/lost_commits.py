@@ -75,6 +75,7 @@ class LostCommits:
     """Watches the commits of one member of `group`.
 
     has_transactions  it stores its results with its commits
+    has_inbox         it stores its results in a database, which knows the records that it has handled
     can_skip_records  without a commit, it may begin after the first record
     """
 
@@ -87,6 +88,7 @@ class LostCommits:
         *,
         instance_id: str | None,
         has_transactions: bool,
+        has_inbox: bool,
         can_skip_records: bool,
     ) -> None:
         self._group = group
@@ -96,6 +98,7 @@ class LostCommits:
         self._instance_id = instance_id
         self._has_transactions = has_transactions
         self._can_skip_records = can_skip_records
+        self._is_loss_harmless = has_inbox and not can_skip_records
         self._last_commits: dict[TopicPartition, KnownCommit] = {}  # also of partitions that were revoked
         self.results = StoredResults()
         self.on_repeated: Callable[[TopicPartition], None] = lambda _: None
@@ -267,6 +270,8 @@ class LostCommits:
 
         It promises nothing: the records may be lost, too, and an earlier commit may have outlived its results.
         """
+        if self._is_loss_harmless:
+            return "Its records may be handled again, and the inbox skips those that its database has."
         consequence = "Its records may be handled again, and results may be missing."
         if self._has_transactions and not self._always_handles_again:
             consequence += " Results that are left may be stored twice."
@@ -278,7 +283,8 @@ class LostCommits:
         """Log and count a lost commit, unless it makes no difference. All its records lie before the logged offset."""
         if lost.done_end == 0 and not self._can_skip_records:  # without a commit, reading begins at the start, too
             return
-        log.error(
+        log.log(
+            logging.WARNING if self._is_loss_harmless else logging.ERROR,
             "%s: %s has lost the commit of offset %d in group %r. %s",
             partition,
             self._engine().server,

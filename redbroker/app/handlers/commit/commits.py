@@ -89,6 +89,7 @@ class SubscriptionCommits:
     batch                the most records in one call of the handler
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
     database_watch       stores each commit in the database of the inbox first
+    has_inbox            whether the inbox stores each call's results in its database, and skips what it has
     """
 
     def __init__(
@@ -106,13 +107,14 @@ class SubscriptionCommits:
         batch: int = 1,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
         database_watch: DatabaseWatch | None = None,
+        has_inbox: bool = False,
     ) -> None:
         self._consumer = consumer
         self._database_watch = database_watch
         self._seal_characters = 0 if database_watch is None else SEAL_CHARACTERS
         self.skipped_events = skipped_events
         self._done_notes = done_notes
-        self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None)
+        self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None, has_inbox=has_inbox)
         self._lost_commits.on_repeated = done_notes.ask_for_new_note
         # Without a record, a partition can have an offset here after it has passed transaction markers.
         consumer.commits.forget_position = lambda partition: self.forget([partition])
