@@ -127,6 +127,15 @@ def test_the_page_shows_the_code_of_the_example() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # the first run compiles Go's standard library
+@pytest.mark.parametrize("command", ["gofmt -l .", "go vet ./..."])
+def test_the_tools_of_go_have_no_objection(command: str) -> None:
+    tool, *arguments = command.split()
+    result = subprocess.run([need(tool), *arguments], cwd=EXAMPLE, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (0, ""), result.stderr
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)  # the first build compiles Go's standard library
 async def test_each_side_counts_a_duplicate_once(program: Path, valkey: Server, tmp_path: Path) -> None:
     url = valkey.unix_url
