@@ -7,6 +7,7 @@ from redbroker.admin.erasure.places import Place, list_declared
 from redbroker.admin.reports.topics import load_reading_applications
 from redbroker.base.retry_topics import RETRY_TOPIC
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.reports.declarations import load_manifests, load_sends
 
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
@@ -38,7 +39,7 @@ async def describe_unreached(
             " the state anew."
         )
     searched_topics = {place.topic.name for place in places}
-    if written_topics := _list_written_topics(topic.name, services) - searched_topics:
+    if written_topics := await _load_written_topics(engine, topic.name, services) - searched_topics:
         names = _join_visible(written_topics, caller.sees_topic)
         sentences.append(f"The topics to which the readers of {topic.name} send: {names}. Erase the key there, too.")
     sentences.append(_describe_unsearched(places, caller.sees_topic))
@@ -46,7 +47,9 @@ async def describe_unreached(
     if await engine.storage.call(witnessed, "ZSCORE", witnessed, topic.hex) is not None:
         sentences.append(
             f"The tables of an outbox that sends to {topic.name}. Events in redbroker_outbox are still sent. Those in"
-            " redbroker_sent stay until the service has run for another hour, unless you delete these rows."
+            " redbroker_sent stay until the service has run for another hour. To remove them now, run this in its"
+            f" database, with your key: DELETE FROM redbroker_sent WHERE topic = '{topic.name}' AND key = 'KEY';"
+            " in SQLite, write CAST('KEY' AS BLOB)."
         )
     if topic.mirrored_id:
         sentences.append(f"The Kafka cluster from which a mirror has copied {topic.name}.")
@@ -62,9 +65,16 @@ def _describe_unsearched(places: Sequence[Place], is_visible: Callable[[str], bo
     return f"Dead letters in a topic that was not recognised as theirs. Erase the key there, too. Searched: {searched}."
 
 
-def _list_written_topics(topic: str, services: Sequence[ServiceReport]) -> set[str]:
-    """Return the other topics to which the services send that read a topic, except for retries and dead letters."""
-    names = set()
+async def _load_written_topics(engine: Engine, topic: str, services: Sequence[ServiceReport]) -> set[str]:
+    """Return the other topics to which the services send that read a topic, except for retries and dead letters.
+
+    A report has only what one process has done since its start. Declarations outlast it, but only apps store them.
+    """
+    manifests = [seen.manifest for seen in await load_manifests(engine.activity) if seen.manifest.reads(topic)]
+    readers = {manifest.service for manifest in manifests}
+    names = {send.topic for send in await load_sends(engine.activity) if send.service in readers}
+    for manifest in manifests:
+        names |= {entry.topic for entry in manifest.entries if entry.role == "send" and entry.evidence}
     for service in services:
         if any(flow.group and flow.topic == topic for flow in service.rates):
             names |= {flow.topic for flow in service.rates if not flow.group}

@@ -54,7 +54,10 @@ class LossReports:
         topics = _join([f"{count:,} of {name}" for name, count in self._resent_counts.most_common()])
         events = format_count(total, "event")
         reason = f"Redis has lacked {events} in all ({topics}), so they are sent again with their ids"
-        message = "Redis lacks %s that the outbox has sent to %s. They are sent again, with their ids."
+        message = (
+            "Redis lacks %s that the outbox has sent to %s. They are sent again, with their ids."
+            " If you have erased keys since they were first sent, repeat that."
+        )
         line = Line(log, logging.WARNING, message, format_count(count, "event"), topic)
         self._note(RESENT_KEY, line, reason, RESENT_REMEDY, total)
 

@@ -388,6 +388,38 @@ async def test_it_names_copies_and_refuses_what_it_cannot_erase(valkey: Server) 
 async def _do_nothing(job: str) -> None: ...
 
 
+def make_reader(url: str, service: str, source: str, target: str) -> RedBroker:
+    """Return a service that declares all topics, as with a shared module, and sends only to `target`."""
+    app = RedBroker(url, service_name=service)
+    topics = {name: app.topic(name, key=str, value=str) for name in ("orders", "tickets", "stock", "reorders")}
+
+    @topics[source].subscribe(group=service)
+    async def pass_on(value: str, ctx: Context) -> None:
+        await topics[target].send(value, key=ctx.key)
+
+    return app
+
+
+@pytest.mark.virtual_time
+async def test_it_names_where_readers_have_sent_before_their_restart(valkey: Server) -> None:
+    async def list_targets() -> list[str]:
+        async with Admin(valkey.url) as admin:
+            erasure = await admin.erase_key("orders", "ann", dry_run=True)
+        return [sentence for sentence in erasure.remaining if "readers of" in sentence]
+
+    expected = ["The topics to which the readers of orders send: tickets. Erase the key there, too."]
+    kitchen = make_reader(valkey.url, "kitchen", "orders", "tickets")
+    async with kitchen, make_reader(valkey.url, "store", "stock", "reorders"):
+        await send(valkey.url, "orders", b"ann")
+        await send(valkey.url, "stock", b"ann")
+        await asyncio.sleep(5)
+    assert list_keys(valkey, "tickets") == list_keys(valkey, "reorders") == [b"ann"]
+    async with make_reader(valkey.url, "kitchen", "orders", "tickets"):
+        await asyncio.sleep(5)
+        assert await list_targets() == expected
+    assert await list_targets() == expected
+
+
 @pytest.mark.virtual_time
 async def test_it_lists_the_topics_in_which_it_has_searched_for_dead_letters(valkey: Server) -> None:
     async with Admin(valkey.url) as admin:

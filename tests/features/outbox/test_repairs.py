@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
@@ -292,7 +293,53 @@ async def test_an_erasure_resends_nothing(server: Server, shop: Shop) -> None:
     assert find_in_redis(server, b"annabel") == []
 
 
-async def test_erased_events_that_a_repair_brings_back_are_listed(server: Server, shop: Shop) -> None:
+@pytest.mark.parametrize("has_inbox", [True, False])
+async def test_a_lost_commit_needs_a_check_only_without_an_inbox(
+    server: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture, has_inbox: bool
+) -> None:
+    shop = Shop(server.url, engine)
+    handled = []
+
+    @shop.orders.subscribe(group="billing", inbox=shop.app.inbox(engine) if has_inbox else None)
+    def bill(value: str) -> None:
+        handled.append(value)
+
+    async with shop.app, Admin(server.url) as admin:
+
+        async def has_committed(offset: int) -> bool:
+            return any(each.offset == offset for each in (await admin.offsets("billing")).values())
+
+        await shop.send("a:1")
+        await until(lambda: has_committed(1))
+        before = {key: server.command("DUMP", key) for key in server.command("KEYS", "*{g:billing}*")}
+        await shop.send("a:2")
+        await until(lambda: has_committed(2))
+        for key, value in before.items():
+            server.command("RESTORE", key, 0, value, "REPLACE")
+        await until(lambda: "has lost the commit" in caplog.text, 30)
+        await until(lambda: has_committed(2), 30)
+    [line] = [record for record in caplog.records if "has lost the commit" in record.message]
+    assert handled.count("a:2") == (1 if has_inbox else 2)
+    assert (line.levelname, "Fix: check" in line.message) == (("WARNING", False) if has_inbox else ("ERROR", True))
+
+
+async def test_a_loss_of_later_writes_brings_no_erased_event_back(server: Server, shop: Shop) -> None:
+    await shop.send("b:1", "annabel:1")
+    await shop.send("annabel:later", delay="1h")
+    async with Admin(server.url) as admin:
+        await admin.erase_key("orders", "annabel")
+    snapshot = save(server)
+    await shop.send("a:1", "b:2", "c:1", "d:1")
+    await shop.send("a:later", "b:later", "c:later", "d:later", delay="1h")
+    await restore(server, snapshot)
+    await shop.send("b:3")
+    assert {"a:1", "b:2", "c:1", "d:1"} <= set(await shop.read())
+    assert find_in_redis(server, b"annabel") == []
+
+
+async def test_erased_events_that_a_repair_brings_back_are_listed(
+    server: Server, shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
     await shop.send("b:1")
     snapshot = save(server)
     await shop.send("annabel:1")
@@ -302,17 +349,21 @@ async def test_erased_events_that_a_repair_brings_back_are_listed(server: Server
     await shop.send("b:2")
     assert "annabel:1" in await shop.read()
     [resent] = [trouble for trouble in shop.app.connection._troubles.list_lasting() if trouble.cause == RESENT]
-    assert "erased keys" in resent.remedy
+    assert "erased keys" in resent.remedy and "erased keys" in caplog.text
 
 
 @pytest.mark.parametrize(("driver", "key"), [("psycopg", "'ann'"), ("pysqlite", "CAST('ann' AS BLOB)")])
-async def test_the_kept_events_of_a_key_can_be_deleted_as_the_docs_say(server: Server, shop: Shop, key: str) -> None:
+async def test_the_kept_events_of_a_key_can_be_deleted_as_an_erasure_says(server: Server, shop: Shop, key: str) -> None:
     await shop.send("b:1")
     snapshot = save(server)
     await shop.send("ann:1", "b:2", "ann:2")
     await shop.send("ann:later", delay="1h")
+    async with Admin(server.url) as admin:
+        advice = " ".join((await admin.erase_key("orders", "ann")).remaining)
+    [statement] = re.findall("DELETE [^;]+", advice)
+    assert key.replace("ann", "KEY") in advice
     with shop.engine.begin() as db:
-        assert db.exec_driver_sql(f"DELETE FROM redbroker_sent WHERE topic = 'orders' AND key = {key}").rowcount == 3
+        assert db.exec_driver_sql(statement.replace("'KEY'", key)).rowcount == 3
     await restore(server, snapshot)
     await shop.send("b:3")
     assert await shop.read() == ["b:1", "b:2", "b:3"]
