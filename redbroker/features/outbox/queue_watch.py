@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 1.0
-"""The least time between two checkpoints."""
+"""The least time between two comparisons that jobs cause."""
 RETRIES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """The delays after a comparison has failed. Then only a job or a doubt causes one, so that the database can sleep."""
 PROOF_ROWS_MAX = 10_000
@@ -101,9 +101,9 @@ class QueueWatch:
     async def _compare_with_retries(self) -> None:
         for delay_s in RETRIES_S:
             self._is_due.clear()
-            stamp = self._stamp
+            has_new_jobs = bool(self._proof)
             if await self._try_to_compare():
-                if self._stamp != stamp:
+                if has_new_jobs:
                     await asyncio.sleep(INTERVAL_S)
                 return
             await asyncio.sleep(delay_s)

@@ -114,3 +114,18 @@ async def test_a_failover_between_two_checkpoints(
             await jobs.book(1)
             await asyncio.to_thread(database.promote_copy, copy or await asyncio.to_thread(database.copy_files))
     assert (LACK in caplog.text) == has_loss
+
+
+async def test_old_tables_cost_no_statement_for_each_job(
+    valkey: Server, books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_watch, "INTERVAL_S", 600)
+    books.run("DROP TABLE redbroker_groups")
+    statements: list[str] = []
+    sa.event.listen(books.engine, "connect", lambda db, _: db.set_trace_callback(statements.append))
+    books.engine.dispose()
+    jobs = Jobs(valkey.url, books)
+    async with jobs.app:
+        for number in range(10):
+            await jobs.book(number)
+    assert 1 <= sum("'redbroker_groups'" in sql for sql in statements) <= 3  # the start, the first job, and the stop
