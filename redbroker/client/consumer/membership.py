@@ -359,9 +359,9 @@ class Membership:
         # A broker repeats the assignment of a lost response only if the next heartbeat has all fields.
         may_have_lost_response = self._engine.is_remote and self.last_error is not None
         # A restored Redis can know this member, with the same epoch, as the owner of an earlier topic of that name.
-        # The group then sees no change, and would not send that assignment.
-        owns_deleted_topic = not self._knows_topics(self.owned)
-        sends_all_fields = is_joining or may_have_lost_response or owns_deleted_topic
+        # The group then sees no change, and would not send that assignment, also if the member owns nothing by now.
+        may_miss_assignment = not self.owned or not self._knows_topics(self.owned)
+        sends_all_fields = is_joining or may_have_lost_response or may_miss_assignment
         owned: Partitions | None
         if is_joining:
             owned = NO_PARTITIONS

@@ -62,7 +62,7 @@ class Books:
 class Billing:
     """One process of the service. Its handler fails for the orders in `bad`."""
 
-    def __init__(self, url: str, engine: sa.Engine, *, keep: str = "14d", partitions: int = 2, **options: Any) -> None:
+    def __init__(self, url: str, engine: sa.Engine, *, keep: str = "14d", partitions: Any = 2, **options: Any) -> None:
         self.url = url
         self.app = RedBroker(url, service_name="billing")
         self.orders = self.app.topic(options.pop("topic", "orders"), key=str, value=int, partitions=partitions)

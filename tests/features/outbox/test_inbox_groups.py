@@ -166,3 +166,19 @@ async def test_a_group_reads_on_when_a_backup_follows_an_empty_redis(server: Ser
         await restore(server, snapshot)
         await billing.send(range(11, 20))
         await books.wait_for(range(20))
+
+
+async def test_a_member_without_partitions_reads_on_when_a_backup_follows_an_empty_redis(
+    server: Server, books: Books, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "redbroker")
+    async with RedBroker(server.url) as shop:
+        await shop.send_bytes("orders", b"0", key=b"0")  # so the member has its first epoch in the backup
+    async with Billing(server.url, books.engine, partitions=None).running() as billing:
+        await billing.wait_for_commits(1)
+        snapshot = save(server)
+        server.flush()
+        await until(lambda: caplog.text.count("joined as member") == 2, 30)
+        await restore(server, snapshot)
+        await billing.send(range(1, 10))
+        await books.wait_for(range(10))
