@@ -98,6 +98,7 @@ async def test_a_hook_chooses_the_tenant_of_each_event(url: sa.URL, engine: sa.E
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 @pytest.mark.parametrize("hook", ["before_cursor_execute", "checkout"])
+@pytest.mark.usefixtures("overdue_relay")
 async def test_if_a_hook_needs_a_tenant_each_tenant_has_its_table(
     url: sa.URL, engine: sa.Engine, hook: str, caplog: pytest.LogCaptureFixture
 ) -> None:
