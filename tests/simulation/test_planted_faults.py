@@ -63,7 +63,9 @@ FAULTS = {
     "a job whose lock has ended runs again although it was cancelled": Planted(
         "functions", "features/jobs/lua/begin_job.lua", "if job.cancel then", "if false then"
     ),
-    "Redis can evict the state of a job": Planted("functions", "engine/lua/lib/expire.lua", "held ~= 1", "true"),
+    "Redis can evict the state of a job": Planted(
+        "functions", "engine/lua/lib/expire.lua", "redis.call('PERSIST', hash)", "redis.call('PEXPIRE', hash, ttl_ms)"
+    ),
     "a job keeps its unique text until it is acknowledged": Planted(
         "functions", "engine/lua/delay.lua", "other_id ~= ended_id and ", ""
     ),
