@@ -85,6 +85,9 @@ UPGRADE_STEPS = {
             '    namespace = Namespace(tmp_path, read("kubernetes/service/deployment.yaml")'
         ),
     },
+    "`produce --csv` names the header": {
+        'assert command(*shlex.split(example)).err == ""': "assert command(*shlex.split(example)).code == 0",
+    },
     '`grace="0s"` for the earlier results': {
         'windowed_by(tumbling("1d"))': 'windowed_by(tumbling("1d", grace="0s"))',
         'windowed_by(tumbling("1h"),': 'windowed_by(tumbling("1h", grace="0s"),',
