@@ -24,6 +24,7 @@ from tests.support.worker import response_of
 from tests.system.stored import (
     deadlines,
     declared_types,
+    erasures,
     job_options,
     job_sets,
     job_turns,
@@ -33,9 +34,11 @@ from tests.system.stored import (
     losses,
     mailing,
     outbox_marks,
+    owed,
     problems,
     repairs,
     resets,
+    restores,
     routes,
     seats,
     skipped,
@@ -199,7 +202,7 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
         commands = commands_of(folder).read_bytes()
     programs = [routes, seats, limits, job_sets, job_options, skipped, weather]
     programs += [waiting_keys, job_turns, stream_waits, problems]
-    programs += [deadlines, journal, declared_types]
+    programs += [deadlines, journal, declared_types, erasures]
     stored_names = [name for program in programs for name in program.STORED_NAMES]
     assert [name for name in stored_names if name not in commands] == []
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
@@ -219,6 +222,9 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     assert facts["apps"]["problems"] == problems.RESULTS
     assert facts["apps"]["deadlines"] == deadlines.RESULTS
     assert facts["apps"]["journal"] == journal.RESULTS
+    assert facts["apps"]["erasures"] == erasures.RESULTS
+    assert facts["apps"]["restores"] == restores.RESULTS
+    assert facts["apps"]["owed"] == owed.RESULTS
     assert facts["types"] == declared_types.RESULTS
     assert facts["labels"]
     [mark] = facts["outbox_marks"]

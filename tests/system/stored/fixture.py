@@ -11,6 +11,8 @@ A fixture contains
     prints.db     an outbox whose jobs have options
     prints.id     the id of a job with a tagged result
     deadlines.db  an outbox with delayed events
+    restores/     an outbox and an inbox after restores, with their own embedded server
+    owed/         an embedded server without a retention time
     facts.json    what `read` and `finish` returned in the version that stored the data, and where the folder was
 """
 
@@ -35,6 +37,7 @@ from tests.system.stored import (
     deadlines,
     declared_types,
     depot,
+    erasures,
     job_options,
     job_sets,
     job_turns,
@@ -44,10 +47,12 @@ from tests.system.stored import (
     losses,
     mailing,
     outbox_marks,
+    owed,
     problems,
     questions,
     repairs,
     resets,
+    restores,
     routes,
     seats,
     skipped,
@@ -75,12 +80,15 @@ def make(archive: Path) -> None:
         data = folder / "data"
         bucket = folder / "bucket"
         storage = f"embedded:{data}"
+        asyncio.run(restores.begin(folder))
+        asyncio.run(owed.begin(folder))
         with cluster.a_worker(storage, bucket) as worker:
             cluster.fill(worker, storage)
         with cluster.a_worker(storage, bucket) as worker:  # the server has restarted, so leader epochs begin
             cluster.send(cluster.Producer(cluster.client(worker.address)), "orders", [b"after a restart"])
             repairs.begin(storage, folder)
             resets.begin(storage, folder)
+            asyncio.run(erasures.begin(storage))
             skipped.begin(storage)
             problems.begin(storage)
             stream_waits.begin(storage)
@@ -195,6 +203,12 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
         finished["journal"] = of_journal
     if of_questions := asyncio.run(questions.finish(storage)):
         finished["questions"] = of_questions
+    if of_erasures := asyncio.run(erasures.finish(storage)):
+        finished["erasures"] = of_erasures
+    if (folder / restores.FOLDER).exists():
+        finished["restores"] = asyncio.run(restores.finish(folder))
+    if (folder / owed.FOLDER).exists():
+        finished["owed"] = asyncio.run(owed.finish(folder))
     if (folder / deadlines.DATABASE).exists():
         finished["deadlines"] = asyncio.run(deadlines.finish(storage, folder))
     if (folder / repairs.DATABASE).exists():
