@@ -227,6 +227,7 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     assert facts["apps"]["owed"] == owed.RESULTS
     assert facts["types"] == declared_types.RESULTS
     assert facts["labels"]
+    assert {"billing", "shop"} <= set(facts["owing_groups"])
     [mark] = facts["outbox_marks"]
     assert mark != NO_STORAGE_ID
     test_the_storage_knows_which_rows_of_an_outbox_are_its_own(archive, server)
@@ -240,6 +241,7 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     test_the_reports_of_lost_records_are_there(archive, server)
     server.flush()
     test_everything_is_there_and_continues(archive, server)
+    test_the_folder_of_the_embedded_server_opens_and_empty_groups_expire(archive)
 
 
 @each_release
@@ -289,7 +291,7 @@ def test_the_folder_of_the_embedded_server_opens_and_empty_groups_expire(archive
         facts = unpack(archive, folder)
         with a_worker(f"embedded:{folder}/data", folder / "bucket", kept_ms=60_000) as worker:
             now = read(worker, has_all=facts["has_all"])
-            until_forgotten(worker)
+            until_forgotten(worker, facts.get("owing_groups", []))
         for stored in (facts["stored"], now["stored"]):
             drop_what_expires_with_groups(stored)
         assert not differences(facts["stored"], now["stored"])

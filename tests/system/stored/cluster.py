@@ -14,7 +14,7 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -570,8 +570,15 @@ def has_expired(admin: Any) -> bool:
     return start["expired 0"] >= 20 and start["appended 0"] == 21 and stable == end
 
 
-def until_forgotten(worker: Process) -> None:
-    """Wait until groups are deleted that have been empty for too long. An aborted transaction takes some seconds."""
+def until_forgotten(worker: Process, owing_groups: Collection[str]) -> None:
+    """Wait until the groups are deleted that have been empty for too long, and check that `owing_groups` stay.
+
+    An aborted transaction takes some seconds.
+    """
     admin = an_admin(worker.address)
-    left = {"7", "open offsets"}
-    until(lambda: {each.group_id for each in admin.list_consumer_groups().result(WAIT_S).valid} <= left)
+
+    def list_groups() -> set[str]:
+        return {each.group_id for each in admin.list_consumer_groups().result(WAIT_S).valid}
+
+    until(lambda: list_groups() <= {"7", "open offsets", *owing_groups})
+    assert set(owing_groups) - list_groups() == set()

@@ -110,6 +110,7 @@ def make(archive: Path) -> None:
                 "losses": asyncio.run(losses.read(storage)),
                 "outbox_marks": asyncio.run(outbox_marks.read(storage)),
                 "labels": asyncio.run(labels.read(storage)),
+                "owing_groups": asyncio.run(owed.list_owing_groups(storage)),
                 "types": asyncio.run(declared_types.read(storage)),
             }
             with cluster.a_worker(storage, bucket) as worker:

@@ -8,6 +8,7 @@ from typing import Any
 from redbroker import Admin, Context, RedBroker, Retry
 from redbroker.app.handlers.broadcast.positions import MARGIN_MS, load_ends, move_back
 from redbroker.base.errors import value_or_raise
+from redbroker.engine.groups.group_types import get_owed_topics
 from redbroker.settings.config import Settings
 from tests.support.any_release import open_engine
 from tests.system.stored.apps import until
@@ -18,6 +19,13 @@ TOPIC = "claims"
 GROUP = "insurer"
 RESULTS = {"appended since": 1, "log start": 1, "calls": ["waits, attempt 2"]}
 """What `finish` must return. Retention deletes only the record that is done."""
+
+
+async def list_owing_groups(storage: str) -> list[str]:
+    """Return the groups of any storage that owe a topic, and so never expire."""
+    async with Admin(storage) as admin, open_engine(Settings(storage_url=storage)) as engine:
+        names = sorted(group.name for group in await admin.list_groups())
+        return [name for name in names if get_owed_topics(await engine.groups.get(name))]
 
 
 def build_app(storage: str, calls: list[str], *, is_fixed: bool) -> RedBroker:
