@@ -78,8 +78,8 @@ FAULTS = {
     "a lost commit is not reported": Planted(
         "service-cluster",
         "client/consumer/lost_commits.py",
-        'log.error(\n            "%s: %s has lost',
-        'log.debug(\n            "%s: %s has lost',
+        "logging.WARNING if self._is_loss_harmless else logging.ERROR",
+        "logging.DEBUG",
         first_seed=431,  # few seeds have `exactly_once`, and lose commits but no results
     ),
     "a commit of a stream task that is sent again runs again": Planted(
