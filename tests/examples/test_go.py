@@ -176,4 +176,6 @@ async def test_each_side_counts_a_duplicate_once(program: Path, valkey: Server, 
 
     assert len(payments) == 6 * count
     assert shop.list_payments()[:-count] == list(enumerate(CUSTOMERS * 3))
-    assert {(each.key, each.partition) for each in payments} == {(each.key, each.partition) for each in orders}
+    payment_places = {(payment.key, payment.partition) for payment in payments}
+    order_places = {(order.key, order.partition) for order in orders}
+    assert payment_places == order_places

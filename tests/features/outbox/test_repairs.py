@@ -218,8 +218,9 @@ async def test_a_lost_cancellation_is_named_with_the_repair(server: Server, shop
     assert await shop.app.job(job_id).cancel()
     await restore(server, snapshot)
     await until(lambda: shop.app.health()["outbox"]["sent"] == 4, 30)
-    [trouble] = [each for each in shop.app.connection._troubles.list_lasting() if each.cause == RESENT]
-    assert "cancel them again" in trouble.remedy
+    troubles = shop.app.connection._troubles.list_lasting()
+    [resent] = [trouble for trouble in troubles if trouble.cause == RESENT]
+    assert "cancel them again" in resent.remedy
     assert await shop.app.job(job_id).cancel()
 
 
@@ -307,7 +308,8 @@ async def test_a_lost_commit_needs_a_check_only_without_an_inbox(
     async with shop.app, Admin(server.url) as admin:
 
         async def has_committed(offset: int) -> bool:
-            return any(each.offset == offset for each in (await admin.offsets("billing")).values())
+            commits = await admin.offsets("billing")
+            return any(commit.offset == offset for commit in commits.values())
 
         await shop.send("a:1")
         await until(lambda: has_committed(1))

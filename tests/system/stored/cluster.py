@@ -578,7 +578,8 @@ def until_forgotten(worker: Process, owing_groups: Collection[str]) -> None:
     admin = an_admin(worker.address)
 
     def list_groups() -> set[str]:
-        return {each.group_id for each in admin.list_consumer_groups().result(WAIT_S).valid}
+        listing = admin.list_consumer_groups().result(WAIT_S)
+        return {group.group_id for group in listing.valid}
 
     until(lambda: list_groups() <= {"7", "open offsets", *owing_groups})
     assert set(owing_groups) - list_groups() == set()
